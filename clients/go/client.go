@@ -329,7 +329,7 @@ func attempt[Request, Response any](
 	connection := endpoint.connection
 	response, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)
 	if err != nil {
-		return response, readAttemptFailure(ctx, err, isSent.Load())
+		return response, connection.readAttemptFailure(ctx, err, isSent.Load())
 	}
 	return response, nil
 }

@@ -158,13 +158,7 @@ func newEndpointPool(endpoint string, config credentials.TransportCredentials) (
 	if match[1] == "https" && config == nil {
 		return nil, invalid("endpoints", "`%s` needs certificates: set CertsDir or TLS", endpoint)
 	}
-	security := []grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialPlain),
-	}
-	if config != nil && match[1] != "http" {
-		security = []grpc.DialOption{grpc.WithTransportCredentials(config)}
-	}
-	options := append(security,
+	options := []grpc.DialOption{
 		// Connect to nodes directly, ignoring `http_proxy`.
 		grpc.WithNoProxy(),
 		// The client has its own retry policy, which knows what is safe to resend.
@@ -183,9 +177,15 @@ func newEndpointPool(endpoint string, config credentials.TransportCredentials) (
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: 10 * time.Second, Timeout: time.Second, PermitWithoutStream: true,
 		}),
-	)
-	return newPool(func(names resolver.Builder) (*grpc.ClientConn, error) {
-		return grpc.NewClient("dns:///"+match[2], append(slices.Clip(options), grpc.WithResolvers(names))...)
+	}
+	return newPool(func(names resolver.Builder, refused *refusal) (*grpc.ClientConn, error) {
+		own := []grpc.DialOption{
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(refused.dialPlain),
+		}
+		if config != nil && match[1] != "http" {
+			own = []grpc.DialOption{grpc.WithTransportCredentials(config)}
+		}
+		return grpc.NewClient("dns:///"+match[2], slices.Concat(options, append(own, grpc.WithResolvers(names)))...)
 	}, newName(match[2]))
 }
 

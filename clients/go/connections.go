@@ -24,12 +24,13 @@ const (
 )
 
 // dialer creates a connection, which is established on first use.
-type dialer func(resolver.Builder) (*grpc.ClientConn, error)
+type dialer func(resolver.Builder, *refusal) (*grpc.ClientConn, error)
 
 // connection is reference-counted, so that calls in flight finish after it has been replaced.
 type connection struct {
 	*grpc.ClientConn
-	pool *pool
+	pool    *pool
+	refusal refusal
 	// The users, and the pool while this is its current connection. Guarded by pool.mu.
 	references int
 	// The time of the last response, since pool.created, or 0.
@@ -141,11 +142,11 @@ func (p *pool) add() (*connection, error) {
 	if p.open == nil {
 		return nil, ErrClosed
 	}
-	client, err := p.dial(rotation{p.name, p.turn})
-	if err != nil {
+	c := &connection{pool: p, references: 1}
+	var err error
+	if c.ClientConn, err = p.dial(rotation{p.name, p.turn}, &c.refusal); err != nil {
 		return nil, err
 	}
-	c := &connection{ClientConn: client, pool: p, references: 1}
 	p.open[c] = true
 	p.turn++
 	return c, nil

@@ -140,10 +140,7 @@ func readFailure(err error, isSent bool) *failure {
 			}
 		}
 	}
-	goAway := goAwayError(st.Message())
 	switch {
-	case goAway != nil:
-		f.rejection = goAway
 	case rejection.Reason != "":
 		f.rejection, f.isTimeout = rejection, rejection.Reason == "TIMED_OUT"
 	case slices.Contains(lostCodes, st.Code()):

@@ -6,36 +6,49 @@ import (
 	"encoding/binary"
 	"errors"
 	"net"
-	"strings"
+	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
 )
 
 // A TLS port rejects a plaintext client with an empty SETTINGS frame, followed by an HTTP/2 GOAWAY frame with the code
 // INADEQUATE_SECURITY and an explanation. The gRPC library discards the explanation and reconnects, so this file reads
-// it from the connection and turns it into the connection error.
+// it from the connection and keeps it for the calls that fail.
 
 const (
 	frameHeadBytes     = 9
 	frameGoAway        = 7
 	inadequateSecurity = 12
-	goAwayPrefix       = "the server closed the connection: "
 )
 
 var emptySettings = []byte{0, 0, 0, 4, 0, 0, 0, 0, 0}
 
+// refusal holds the explanation with which the server rejected the latest TCP connection of a connection, if it did.
+type refusal struct{ text atomic.Pointer[string] }
+
 // dialPlain opens a plaintext connection.
-func dialPlain(ctx context.Context, address string) (net.Conn, error) {
+func (r *refusal) dialPlain(ctx context.Context, address string) (net.Conn, error) {
 	var dialer net.Dialer
 	connection, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
+		r.text.Store(nil)
 		return nil, err
 	}
-	return &plainConnection{Conn: connection}, nil
+	return &plainConnection{Conn: connection, refusal: r}, nil
+}
+
+// asError returns nil if the server gave no explanation.
+func (r *refusal) asError() *Error {
+	text := r.text.Load()
+	if text == nil {
+		return nil
+	}
+	return &Error{Message: *text, Code: codes.PermissionDenied, Effect: EffectNone}
 }
 
 type plainConnection struct {
 	net.Conn
+	refusal *refusal
 	hasRead bool
 }
 
@@ -44,8 +57,10 @@ func (p *plainConnection) Read(buffer []byte) (int, error) {
 	if !p.hasRead && count > 0 {
 		p.hasRead = true
 		if text := readGoAway(buffer[:count]); text != "" {
-			return 0, errors.New(goAwayPrefix + text)
+			p.refusal.text.Store(&text)
+			return 0, errors.New("the server closed the connection: " + text)
 		}
+		p.refusal.text.Store(nil)
 	}
 	return count, err
 }
@@ -59,13 +74,4 @@ func readGoAway(sent []byte) string {
 		return ""
 	}
 	return string(frame[textAt:])
-}
-
-// goAwayError extracts the explanation from a gRPC error message. It returns nil if there is none.
-func goAwayError(message string) *Error {
-	_, text, ok := strings.Cut(message, goAwayPrefix)
-	if !ok {
-		return nil
-	}
-	return &Error{Message: strings.TrimRight(text, `"\`), Code: codes.PermissionDenied, Effect: EffectNone}
 }

@@ -172,9 +172,12 @@ func (l liveness) sendHealthCheck(connection *connection) *healthCheck {
 }
 
 // readAttemptFailure classifies the error of a call that was monitored under ctx.
-func readAttemptFailure(ctx context.Context, err error, isSent bool) *failure {
+func (c *connection) readAttemptFailure(ctx context.Context, err error, isSent bool) *failure {
 	if status.Code(err) == codes.Canceled && errors.Is(context.Cause(ctx), errFrozen) {
 		return &failure{problem: errFrozen.Error(), isSent: isSent, isTimeout: true, isFrozen: true}
+	}
+	if rejection := c.refusal.asError(); rejection != nil && !isSent && status.Code(err) == codes.Unavailable {
+		return &failure{problem: rejection.Message, rejection: rejection}
 	}
 	return readFailure(err, isSent)
 }

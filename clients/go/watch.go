@@ -250,7 +250,7 @@ func (w *watchState) follow(
 	case errors.Is(err, io.EOF):
 		return &failure{problem: "the stream ended", isSent: true}
 	}
-	return readAttemptFailure(streamContext, err, isSent.Load())
+	return connection.readAttemptFailure(streamContext, err, isSent.Load())
 }
 
 // recordMessage advances the positions and resets the retry state.

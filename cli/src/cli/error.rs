@@ -205,7 +205,7 @@ fn client_hint(error: &ClientError) -> Option<String> {
     }
     if let ClientError::Lost(lost) = error {
         // Certificate errors already include their own advice.
-        if ["certificate", "TLS"].iter().any(|word| lost.problem.contains(word)) {
+        if lost.is_tls_failure {
             return None;
         }
         return Some(
@@ -221,10 +221,7 @@ fn client_hint(error: &ClientError) -> Option<String> {
     let after = error.retry_after().map(|delay| {
         let after = format!("try again in {} ms", delay.as_millis());
         match error.metadata("levels") {
-            // Earlier releases also list `bounded`, which needs a bound and a recent leader.
-            Some("stale" | "stale, bounded") => {
-                format!("{after}; for reads, available now: --level stale")
-            }
+            Some("stale") => format!("{after}; for reads, available now: --level stale"),
             Some(level) => format!("{after}; available now: --level {level}"),
             None => after,
         }
@@ -244,9 +241,6 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         Reason::ValueTooLong => {
             Some("`quorate keyspace alter NAME --value-max-bytes N` sets the limit, up to 16 MiB")
         }
-        Reason::RangesSpanned => Some(
-            "transactions can span ranges once all nodes are upgraded: `quorate status` shows their versions",
-        ),
         Reason::RevisionCollected => {
             Some("`quorate keyspace alter NAME --history 1h` keeps versions longer from now on")
         }
@@ -301,6 +295,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         | Reason::ClockOffset
         | Reason::ClockSkew
         | Reason::RangeMoved
+        | Reason::RangesSpanned
         | Reason::CounterOverflow
         | Reason::LeaseNotFound
         | Reason::LeaseLimit

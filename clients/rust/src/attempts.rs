@@ -468,6 +468,8 @@ impl PendingRequest<'_> {
                 let waited = self.started.elapsed();
                 let timed_out =
                     waited + RETRY_TIME_MIN + BACKOFF_MAX >= self.timeout || problem.is_some();
+                let is_tls_failure =
+                    problem.is_none() && last_failure.as_ref().is_some_and(Failure::is_tls_failure);
                 let problem = match (problem, last_failure) {
                     (Some(problem), _) => problem.to_owned(),
                     (None, Some(failure)) => failure.problem(),
@@ -477,6 +479,7 @@ impl PendingRequest<'_> {
                     timed_out,
                     waited,
                     problem,
+                    is_tls_failure,
                     endpoints: self.client.shared.endpoints.addresses(),
                     fate,
                 }))

@@ -81,6 +81,8 @@ pub struct LostError {
     pub waited: Duration,
     /// The most informative failure among the attempts.
     pub problem: String,
+    /// Whether that failure was a TLS handshake, for example with a rejected certificate.
+    pub is_tls_failure: bool,
     /// The endpoints of this client.
     pub endpoints: Vec<String>,
     /// The effect of the request, and its ID.

@@ -70,7 +70,7 @@ mod tests {
     fn problem(text: &str) -> (Failure, Failure) {
         let problem = text.to_owned();
         let lost = Failure::Lost { problem: problem.clone(), timed_out: true };
-        (lost, Failure::NotSent { problem })
+        (lost, Failure::NotSent { problem, is_tls_failure: false })
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use quorate_proto::v1;
+use quorate_tls::tls_error_message;
 use quorate_types::{Effect, Reason, Timestamp};
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
@@ -23,6 +24,8 @@ pub(crate) enum Failure {
     NotSent {
         /// What went wrong.
         problem: String,
+        /// Whether the TLS handshake failed.
+        is_tls_failure: bool,
     },
     /// The request may have been sent, but no response arrived.
     Lost {
@@ -54,11 +57,16 @@ impl Failure {
         error.metadata.get("cluster_time")?.parse().ok().map(Timestamp)
     }
 
+    /// Whether the TLS handshake failed.
+    pub(crate) fn is_tls_failure(&self) -> bool {
+        matches!(self, Self::NotSent { is_tls_failure: true, .. })
+    }
+
     /// A human-readable description of the failure.
     pub(crate) fn problem(self) -> String {
         match self {
             Self::Refused(error) => error.message,
-            Self::NotSent { problem } | Self::Lost { problem, .. } => problem,
+            Self::NotSent { problem, .. } | Self::Lost { problem, .. } => problem,
         }
     }
 
@@ -68,7 +76,8 @@ impl Failure {
             return Self::Refused(Box::new(server_error(status, info)));
         }
         if is_connect_error(status) {
-            return Self::NotSent { problem: root_cause(status) };
+            let is_tls_failure = tls_error_message(status).is_some();
+            return Self::NotSent { problem: root_cause(status), is_tls_failure };
         }
         match status.code() {
             Code::Ok

@@ -129,7 +129,9 @@ impl<'a> Liveness<'a> {
         }
         match tokio::time::timeout(timeout, Box::pin(self.is_frozen())).await {
             Ok(false) => Ok(()),
-            Ok(true) | Err(_) => Err(Failure::NotSent { problem: UNRESPONSIVE.to_owned() }),
+            Ok(true) | Err(_) => {
+                Err(Failure::NotSent { problem: UNRESPONSIVE.to_owned(), is_tls_failure: false })
+            }
         }
     }
 

@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn unsent_attempt_has_no_effect() {
         let mut state = RetryState::default();
-        let not_sent = Failure::NotSent { problem: "refused".to_owned() };
+        let not_sent = Failure::NotSent { problem: "refused".to_owned(), is_tls_failure: false };
         state.on_failure(&not_sent, true, true);
         assert!(!state.maybe_applied);
     }

@@ -182,5 +182,5 @@ fn ended() -> Failure {
 }
 
 fn ended_before_sending() -> Failure {
-    Failure::NotSent { problem: "the stream has ended".to_owned() }
+    Failure::NotSent { problem: "the stream has ended".to_owned(), is_tls_failure: false }
 }

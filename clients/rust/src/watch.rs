@@ -494,6 +494,7 @@ impl Watch {
         ClientError::Lost(Box::new(LostError {
             timed_out: true,
             waited,
+            is_tls_failure: failure.is_tls_failure(),
             problem: failure.problem(),
             endpoints: self.client.shared.endpoints.addresses(),
             fate: Fate { attempts: self.reconnect.attempts, ..Fate::UNTOUCHED },

@@ -154,12 +154,13 @@ impl Admin {
                 error.fate = fate;
                 ClientError::Server(error)
             }
-            Failure::NotSent { problem } | Failure::Lost { problem, .. } => {
+            failure @ (Failure::NotSent { .. } | Failure::Lost { .. }) => {
                 let waited = started.elapsed();
                 ClientError::Lost(Box::new(LostError {
                     timed_out: waited + RETRY_TIME_MIN + BACKOFF_MAX >= self.client.shared.timeout,
                     waited,
-                    problem,
+                    is_tls_failure: failure.is_tls_failure(),
+                    problem: failure.problem(),
                     endpoints: self.client.shared.endpoints.addresses(),
                     fate,
                 }))

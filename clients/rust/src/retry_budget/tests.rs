@@ -40,7 +40,7 @@ fn send(kind: &str, now_ms: u64) -> Pending {
 fn failure(name: &str) -> Failure {
     match name {
         "lost" | "timeout" => Failure::Lost { problem: String::new(), timed_out: name != "lost" },
-        "not_sent" => Failure::NotSent { problem: String::new() },
+        "not_sent" => Failure::NotSent { problem: String::new(), is_tls_failure: false },
         "frozen" => frozen_failure(),
         reason => Failure::from_wire(v1::Error { reason: reason.to_owned(), ..Default::default() }),
     }

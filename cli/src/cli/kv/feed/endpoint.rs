@@ -2,6 +2,8 @@
 //!
 //! Messages name only the endpoint's origin: the user information, path and query of a URL may all be secret.
 
+use std::error::Error;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use clap::Args;
 use quorate_types::chain;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Certificate, Client, Identity, StatusCode, Url, redirect};
+use tokio_rustls::rustls;
 
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -169,17 +172,29 @@ impl Endpoint {
                 Err(error) if error.is_timeout() => {
                     format!("no response within {RESPONSE_TIMEOUT:?}")
                 }
+                Err(error) if is_certificate_error(&error) => {
+                    let hint =
+                        "check the host name, or specify the endpoint's CA with --to-ca-file";
+                    let problem = format!("{origin}: {}", chain(&error.without_url()));
+                    return Err(CliError::refused(Exit::Failed, problem, hint));
+                }
                 Err(error) => chain(&error.without_url()),
             };
-            // The client does not expose the type of a TLS error.
-            if problem.contains("invalid peer certificate") {
-                let hint = "check the host name, or specify the endpoint's CA with --to-ca-file";
-                let problem = format!("{origin}: {problem}");
-                return Err(CliError::refused(Exit::Failed, problem, hint));
-            }
             output.notice(&format!("{origin}: {problem}; retrying in {backoff:?}"));
             tokio::time::sleep(backoff).await;
             backoff = (2 * backoff).min(BACKOFF_MAX);
+        }
+    }
+}
+
+/// Whether `error` is, or was caused by, the rejection of the endpoint's certificate.
+fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        Some(wrapped) => is_certificate_error(wrapped),
+        None => {
+            matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
+                || error.source().is_some_and(is_certificate_error)
         }
     }
 }
