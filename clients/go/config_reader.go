@@ -1,7 +1,6 @@
 package quorate
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -111,7 +110,7 @@ func (r *configReader) read(ctx context.Context) (configVersion, error) {
 		if err != nil {
 			return version, err
 		}
-		version.values, version.incarnation = values, cmp.Or(page.KeyspaceIncarnation, r.applied.incarnation)
+		version.values, version.incarnation = values, page.KeyspaceIncarnation
 		if r.applied = version; !version.isStaged() {
 			return version, nil
 		}
@@ -173,7 +172,7 @@ func (r *configReader) checkComplete(ctx context.Context, values map[string]stri
 	switch {
 	case len(values) == 0 && known.readAt.IsZero():
 		return r.checkNoRestoreAwaited(ctx, page)
-	case page.KeyspaceIncarnation == 0 || page.KeyspaceIncarnation == known.incarnation || len(known.values) == 0:
+	case page.KeyspaceIncarnation == known.incarnation || len(known.values) == 0:
 		return nil
 	case len(values) == 0:
 		return errReplaced

@@ -3,7 +3,6 @@ package quorate
 // Listing one level below a prefix.
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"iter"
@@ -31,7 +30,7 @@ func (c *Client) List(ctx context.Context, prefix string, options ...Option) ite
 			yield(Listed{}, err)
 			return
 		}
-		lastKey, pageToken := "", []byte(nil)
+		var pageToken []byte
 		for {
 			request := &pb.ScanRequest{
 				Keyspace: c.keyspace, Prefix: []byte(prefix), Delimiter: []byte(cmp.Or(set.delimiter, "/")),
@@ -43,11 +42,10 @@ func (c *Client) List(ctx context.Context, prefix string, options ...Option) ite
 				yield(Listed{}, err)
 				return
 			}
-			for _, item := range readListed(request, response) {
-				if item.Key != lastKey && !yield(item, nil) {
+			for _, item := range readListed(response) {
+				if !yield(item, nil) {
 					return
 				}
-				lastKey = item.Key
 			}
 			if pageToken = response.NextPageToken; len(pageToken) == 0 {
 				return
@@ -56,19 +54,13 @@ func (c *Client) List(ctx context.Context, prefix string, options ...Option) ite
 	}
 }
 
-// readListed merges the keys and sub-prefixes of a page in key order. Servers before 0.5.0 ignore the delimiter and
-// return the keys of all levels. Each deeper key then becomes a sub-prefix, so the result can have repetitions.
-func readListed(request *pb.ScanRequest, response *pb.ScanResponse) []Listed {
+// readListed merges the keys and sub-prefixes of a page in key order.
+func readListed(response *pb.ScanResponse) []Listed {
 	var items []Listed
-	prefixes := response.Prefixes
 	for _, entry := range response.Entries {
-		if _, rest, isDeeper := bytes.Cut(bytes.TrimPrefix(entry.Key, request.Prefix), request.Delimiter); isDeeper {
-			prefixes = append(prefixes, entry.Key[:len(entry.Key)-len(rest)])
-		} else {
-			items = append(items, Listed{Entry: readEntry(entry)})
-		}
+		items = append(items, Listed{Entry: readEntry(entry)})
 	}
-	for _, prefix := range prefixes {
+	for _, prefix := range response.Prefixes {
 		items = append(items, Listed{Entry: Entry{Key: string(prefix)}, IsPrefix: true})
 	}
 	slices.SortFunc(items, func(a, b Listed) int { return cmp.Compare(a.Key, b.Key) })

@@ -56,7 +56,7 @@ func (n *pagedNode) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanRe
 	return n.pages[string(request.PageToken)], nil
 }
 
-func TestListContinuesAfterShortPagesAndFoldsThoseOfOldServers(t *testing.T) {
+func TestListContinuesAfterShortPages(t *testing.T) {
 	t.Parallel()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
@@ -64,8 +64,8 @@ func TestListContinuesAfterShortPagesAndFoldsThoseOfOldServers(t *testing.T) {
 	pb.RegisterKvServer(server, &pagedNode{pages: map[string]*pb.ScanResponse{
 		"":  {Entries: []*pb.KeyValue{{Key: []byte("b")}}, Prefixes: [][]byte{[]byte("a/")}, NextPageToken: []byte("1")},
 		"1": {NextPageToken: []byte("2")},
-		"2": {Entries: []*pb.KeyValue{{Key: []byte("c/1")}, {Key: []byte("c/2")}}, NextPageToken: []byte("3")},
-		"3": {Entries: []*pb.KeyValue{{Key: []byte("c/3")}, {Key: []byte("d")}}},
+		"2": {Prefixes: [][]byte{[]byte("c/")}, NextPageToken: []byte("3")},
+		"3": {Entries: []*pb.KeyValue{{Key: []byte("d")}}},
 	}})
 	go func() { _ = server.Serve(listener) }() // Returns after Stop.
 	t.Cleanup(server.Stop)

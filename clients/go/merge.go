@@ -50,7 +50,7 @@ func (c *Client) ReadModifyWrite(
 		write := &settings{rungs: set.rungs, ttlMillis: set.ttlMillis, lease: read.Lease}
 		if write.ttlMillis == 0 && got.Found {
 			expiry := lastExpiryMicros(read)
-			write.expiresAtMicros, write.ttlMillis = &expiry, remainingTTLMillis(expiry, read.ReadAt)
+			write.expiresAtMicros = &expiry
 		}
 		// Only a strong keyspace returns no context.
 		if len(got.Receipt.Context) > 0 && slices.ContainsFunc(set.rungs, isNotLinearizable) {
@@ -128,15 +128,4 @@ func lastExpiryMicros(read *pb.GetResponse) uint64 {
 		lastMicros = max(lastMicros, entry.ExpiresAt)
 	}
 	return lastMicros
-}
-
-// remainingTTLMillis converts an expiry to a TTL, for servers up to 0.5.0, which ignore the expiry of a write.
-func remainingTTLMillis(expiryMicros, nowMicros uint64) uint64 {
-	if expiryMicros == 0 {
-		return 0
-	}
-	if nowMicros == 0 { // Servers before 0.5.0 do not report it.
-		nowMicros = uint64(time.Now().UnixMicro())
-	}
-	return max(1, (expiryMicros-min(nowMicros, expiryMicros))/1000)
 }

@@ -123,7 +123,7 @@ func TTL(ttl time.Duration) Option {
 }
 
 // KeepTTL makes an existing key keep its expiry, and its lease unless WithLease is set. TTL then applies only to a new
-// key. It is linearizable only, and servers before 0.5.0 ignore it. For Put and CompareAndSet.
+// key. It is linearizable only. For Put and CompareAndSet.
 func KeepTTL() Option {
 	return Option{"KeepTTL", puts | swaps, func(s *settings) error { s.keepTTL = true; return nil }}
 }

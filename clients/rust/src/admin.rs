@@ -54,16 +54,6 @@ pub struct Upkeep {
     pub geography: Option<v1::Geography>,
 }
 
-/// Fails if the geography was not stored: an older server ignores fields that it does not know.
-pub(crate) fn require_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
-    if keyspace.geography.is_none() {
-        return Err(ClientError::malformed(
-            "the keyspace's geography, which older versions do not store",
-        ));
-    }
-    Ok(keyspace)
-}
-
 /// The administration API of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Admin {
@@ -151,15 +141,14 @@ impl Admin {
             split: maintenance.splitting.map_or("", Splitting::as_str).to_owned(),
             together: maintenance.together.filter(|separator| !separator.is_empty()),
             evict_above_bytes: maintenance.evict_above_bytes.filter(|bytes| *bytes > 0),
-            geography: maintenance.geography.clone(),
+            geography: maintenance.geography,
         };
         let response = self
             .call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
                 admin.create_keyspace(request).await
             })
             .await?;
-        let keyspace = response.keyspace.ok_or_else(|| ClientError::malformed("a keyspace"))?;
-        if maintenance.geography.is_some() { require_geography(keyspace) } else { Ok(keyspace) }
+        response.keyspace.ok_or_else(|| ClientError::malformed("a keyspace"))
     }
 
     /// Changes a keyspace's options.
@@ -510,7 +499,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` before the cluster has finished its upgrade.
+    /// See [`ClientError`].
     pub async fn set_rebuilds_paused(&self, is_paused: bool) -> Result<(), ClientError> {
         let request = v1::PauseRebuildsRequest { resume: !is_paused };
         let response =

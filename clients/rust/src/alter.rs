@@ -4,7 +4,7 @@ use quorate_proto::options::to_wire;
 use quorate_proto::v1;
 use quorate_types::{KeyspaceOptions, Splitting, validate_keyspace_name};
 
-use crate::admin::{Admin, KeyspaceChange, change_to_wire, require_geography};
+use crate::admin::{Admin, KeyspaceChange, change_to_wire};
 use crate::error::ClientError;
 
 /// Changes to a keyspace's [`Upkeep`](crate::Upkeep). A field that is `None` stays unchanged.
@@ -69,7 +69,6 @@ impl Admin {
         validate_keyspace_name(name)?;
         let options =
             v1::KeyspaceOptions { replication: replication.into(), ..change_to_wire(change) };
-        let sets_geography = maintenance.geography.is_some();
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
             options: (options != v1::KeyspaceOptions::default()).then_some(options),
@@ -78,10 +77,6 @@ impl Admin {
             evict_above_bytes: maintenance.evict_above_bytes,
             geography: maintenance.geography,
         };
-        let altered = self.alter(request).await?;
-        if sets_geography {
-            return require_geography(altered);
-        }
-        Ok(altered)
+        self.alter(request).await
     }
 }

@@ -184,8 +184,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` if a node is too old to list leases, `RANGE_MOVED` if
-    /// ranges split or merged meanwhile.
+    /// See [`ClientError`]; `RANGE_MOVED` if ranges split or merged meanwhile.
     pub async fn leases(&self) -> Result<Vec<LeaseListed>, ClientError> {
         let name = self.keyspace.to_string();
         let keyspace = self.admin().keyspace(&name).await?.unwrap_or_default();
@@ -219,13 +218,9 @@ impl Client {
                 all: true,
                 ..v1::LeaseShowRequest::default()
             });
-            let page = match self.run(request, CallOptions::read(None)).await? {
-                Response::LeaseShow(page) if page.all => page,
-                Response::LeaseShow(_) => {
-                    let problem = "a node is too old to list leases; upgrade all nodes";
-                    return Err(FieldError::new("all", problem).into());
-                }
-                _ => return Err(ClientError::malformed("a list of leases")),
+            let Response::LeaseShow(page) = self.run(request, CallOptions::read(None)).await?
+            else {
+                return Err(ClientError::malformed("a list of leases"));
             };
             next = (page.next > from).then_some(page.next);
             records.extend(page.held);

@@ -96,8 +96,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `RANGES_SPANNED` if they are in different ranges and not all
-    /// nodes support cross-range transactions yet.
+    /// See [`ClientError`].
     pub async fn put_fenced(
         &self,
         fence: &Fence,

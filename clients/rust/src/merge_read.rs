@@ -16,8 +16,7 @@ const DEFAULT_LEVEL: Level =
 /// The values of a key, read in order to replace them. See [`Client::read_for_merge`].
 ///
 /// The new value expires with the last of the values that it is made from, never if one of them is permanent, and with
-/// the lease of any of them. The TTL of the options replaces that expiry, and their lease that lease. Servers up to
-/// 0.5.0 keep only the remaining TTL.
+/// the lease of any of them. The TTL of the options replaces that expiry, and their lease that lease.
 #[derive(Debug)]
 pub struct MergeRead<'a> {
     client: &'a Client,
@@ -163,7 +162,6 @@ impl MergeRead<'_> {
         if options.ttl.is_some() || sources.is_empty() {
             return (options, Expiry::Ttl);
         }
-        options.ttl = self.got.remaining_ttl(sources.iter().copied());
         let expiries: Option<Vec<_>> = sources.iter().map(|value| value.expires_at).collect();
         (options, Expiry::At(expiries.and_then(|all| all.into_iter().max())))
     }

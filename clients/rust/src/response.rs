@@ -115,7 +115,7 @@ pub struct Got {
     /// When each part of `typed` expires; `None`: never. Empty if no part expires. The order is that
     /// of `typed`; within a field: its values, counter, elements, then fields.
     pub parts_expire_at: Vec<Option<Timestamp>>,
-    /// The cluster's time of the read, if a value expires. Servers before 0.5.0 do not report it.
+    /// The cluster's time of the read, if a value expires.
     pub read_at: Option<Timestamp>,
     /// Whether the read reached no primary, so that values may be missing.
     pub partial: bool,
@@ -148,9 +148,8 @@ impl Got {
     ) -> Option<Duration> {
         let expiries: Option<Vec<_>> = values.into_iter().map(|value| value.expires_at).collect();
         let last = expiries?.into_iter().max()?;
-        let now = self.read_at.unwrap_or_else(crate::environment::wall_clock);
         // A TTL of zero would mean the keyspace's default.
-        Some(last.saturating_duration_since(now).max(Duration::from_millis(1)))
+        Some(last.saturating_duration_since(self.read_at?).max(Duration::from_millis(1)))
     }
 }
 

@@ -3,32 +3,22 @@
 //! Reads and writes of secrets need nothing from this module. It manages the marks, which are stored among the
 //! keyspace's schemas under a reserved prefix, and rewrites values after a mark or an encryption key changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use quorate_proto::v1;
 use quorate_types::config_keys::{holds_history_value, overlapping_directories};
 use quorate_types::limits::KEY_MAX_BYTES;
-use quorate_types::{FieldError, LeaseId, Level, RESERVED_PREFIX, Reason, boxed_future};
+use quorate_types::{FieldError, RESERVED_PREFIX, boxed_future};
 
 use crate::admin::{Admin, RetryPolicy};
-use crate::{
-    CasOutcome, Client, ClientError, Entry, Expect, KeyspaceChange, ReadOptions, ScanOptions,
-    WriteOptions,
-};
+use crate::{Client, ClientError, KeyspaceChange};
 
 /// Precedes the marked prefix in the name of a mark.
 pub const MARK_PREFIX: &str = ".quorate/secret/";
 /// The text that is shown in place of a secret.
 pub const MASK: &str = "(secret)";
-/// From this cluster version on all nodes encrypt secrets.
-const SECRETS_VERSION: u32 = 9;
-/// From this cluster version on the nodes agree on a key, and rewrite values themselves.
-const ACTIVE_KEY_VERSION: u32 = 10;
-/// Before that version, the time that nodes get to load a changed key file.
-const RELOAD_TIME: Duration = Duration::from_secs(3);
 /// Maximum time that a rewrite waits for the nodes to use the same keys.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 const AGREEMENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -116,7 +106,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` until an upgrade from release 3 has been finished.
+    /// See [`ClientError`].
     pub async fn secret_keys(&self) -> Result<v1::SecretKeysResponse, ClientError> {
         let request = v1::SecretKeysRequest {};
         self.call(RetryPolicy::Always, request, async |mut admin, request| {
@@ -184,11 +174,6 @@ impl Client {
             );
             return Err(FieldError::new("prefix", problem).into());
         }
-        // An older node would accept the mark as a schema, and encrypt nothing.
-        if is_secret && self.admin().status().await?.cluster_version < SECRETS_VERSION {
-            let problem = "older nodes cannot encrypt them; upgrade all nodes, then run `quorate upgrade finish`";
-            return Err(FieldError::new("secrets", problem).into());
-        }
         let schema = if is_secret { "{}" } else { "" };
         let change = KeyspaceChange {
             schemas: vec![(format!("{MARK_PREFIX}{prefix}"), schema.to_owned())],
@@ -224,11 +209,6 @@ impl Client {
         prefixes: Option<&[String]>,
     ) -> Result<RewriteReport, ClientError> {
         let admin = self.admin();
-        if admin.status().await?.cluster_version < ACTIVE_KEY_VERSION {
-            tokio::time::sleep(RELOAD_TIME).await;
-            let marks = self.secrets().await?;
-            return self.rewrite_through_client(prefixes.unwrap_or(marks.prefixes())).await;
-        }
         let started = tokio::time::Instant::now();
         loop {
             let mut keys = admin.secret_keys().await?;
@@ -268,88 +248,6 @@ impl Client {
         }
         Ok(report)
     }
-
-    /// Reads and writes each value, for nodes that cannot rewrite them.
-    async fn rewrite_through_client(
-        &self,
-        prefixes: &[String],
-    ) -> Result<RewriteReport, ClientError> {
-        let has_default_ttl = self.keyspace_options().await?.ttl_ms() > 0;
-        let mut report = RewriteReport::default();
-        for prefix in with_histories(prefixes) {
-            let scan = ScanOptions {
-                read: linearizable(),
-                keys_only: true,
-                ..ScanOptions::prefix(prefix)
-            };
-            let mut pages = Box::pin(self.scan_pages(scan));
-            while let Some(mut page) = pages.try_next().await? {
-                page.entries.retain(|entry| {
-                    !entry.key.starts_with(RESERVED_PREFIX.as_bytes())
-                        || holds_history_value(&entry.key)
-                });
-                if page.entries.is_empty() {
-                    continue;
-                }
-                // Listed after the scan: a key whose lease changes later also changes its revision.
-                let mut leases = BTreeMap::new();
-                for lease in self.leases().await? {
-                    leases.extend(lease.keys.into_iter().map(|key| (key, lease.id)));
-                }
-                for entry in page.entries {
-                    if self
-                        .rewrite(&entry, leases.get(&entry.key).copied(), has_default_ttl)
-                        .await?
-                    {
-                        report.rewritten += 1;
-                    } else {
-                        report.skipped.push(entry.key);
-                    }
-                }
-            }
-        }
-        Ok(report)
-    }
-
-    /// Writes a key's value again, unless it has changed since it was listed. Returns whether it did.
-    async fn rewrite(
-        &self,
-        listed: &Entry,
-        lease: Option<LeaseId>,
-        has_default_ttl: bool,
-    ) -> Result<bool, ClientError> {
-        let got = self.get_with(listed.key.clone(), linearizable()).await?;
-        let ttl = got.remaining_ttl(&got.entry);
-        let Some(entry) = got.entry.filter(|_| got.siblings.is_empty()) else {
-            return Ok(false);
-        };
-        if has_default_ttl
-            && entry.expires_at.is_none()
-            && lease.is_none()
-            && !holds_history_value(&entry.key)
-        {
-            return Ok(false);
-        }
-        let options = WriteOptions { ttl, lease, ..WriteOptions::default() };
-        match self
-            .compare_and_set(entry.key, Expect::Revision(listed.revision), entry.value, options)
-            .await
-        {
-            Err(error)
-                if matches!(
-                    error.reason(),
-                    Some(Reason::LeaseNotFound | Reason::SchemaViolated | Reason::ValueTooLong)
-                ) =>
-            {
-                Ok(false)
-            }
-            outcome => Ok(matches!(outcome?, CasOutcome::Done(_))),
-        }
-    }
-}
-
-fn linearizable() -> ReadOptions {
-    ReadOptions { ladder: Some(Level::Linearizable.into()), ..ReadOptions::default() }
 }
 
 /// The prefixes, and the history directories of all configurations that overlap them.

@@ -22,7 +22,7 @@ pub(crate) enum Expiry {
     Ttl,
     /// From the key's current value, along with its lease.
     Kept,
-    /// From a read; `None`: never. Servers up to 0.5.0 use the TTL instead.
+    /// From a read; `None`: never.
     At(Option<Timestamp>),
 }
 
@@ -200,8 +200,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put); reason `RANGES_SPANNED` if the keys are in several ranges and not all
-    /// nodes support cross-range transactions yet.
+    /// As [`put`](Self::put).
     pub async fn txn(&self, txn: Txn, options: WriteOptions) -> Result<TxnOutcome, ClientError> {
         let (then_effect, otherwise_effect) = (effect_of(&txn.then), effect_of(&txn.otherwise));
         let compare = txn.compare.into_iter().map(|compare| v1::Compare {

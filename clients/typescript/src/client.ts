@@ -82,13 +82,13 @@ export interface PutOptions extends WriteOptions, TtlOptions {
   lease?: Lease | bigint;
   /**
    * An existing key keeps its expiry, and its lease unless `lease` is set. The time to live then applies only to a new
-   * key. Linearizable only. Servers before 0.5.0 ignore it.
+   * key. Linearizable only.
    */
   keepTtl?: boolean;
 }
 
 /** The time to live counts from now. It defaults to the keyspace's TTL, which must then exist. */
-export type TouchOptions = WriteOptions & Omit<TtlOptions, "ttl">;
+export type TouchOptions = WriteOptions & TtlOptions;
 
 export interface DeleteOptions extends WriteOptions {
   /** Delete only if the key has this revision, otherwise fail with the reason `COMPARE_FAILED`. */
@@ -179,7 +179,7 @@ abstract class Operations {
    * requires a strong or mixed keyspace.
    */
   async touch(key: Data, options: TouchOptions = {}): Promise<Touched> {
-    if (typeof options !== "object" || "ttl" in options) throw invalid("ttl", "pass { ttlMs } or { ttlSeconds }");
+    if (typeof options !== "object") throw invalid("ttl", "pass { ttlMs } or { ttlSeconds }");
     const request = {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
@@ -290,7 +290,7 @@ abstract class Operations {
     if (request.delimiter.length === 0) throw invalid("delimiter", "empty; allowed: 1 to 16 bytes");
     const level = options.level ?? this.levelOfReads;
     this.consistency(level); // Validate the level now instead of on the first page.
-    return list(request.prefix, request.delimiter, (pageToken) => {
+    return list((pageToken) => {
       return this.run(Kv.method.scan, { ...request, pageToken, consistency: this.consistency(level) }, options);
     });
   }
@@ -419,7 +419,7 @@ export class Client extends Operations {
    * after the time to live if this process dies. Pass `{ ttlSeconds }` or `{ ttlMs }`; a number is in milliseconds.
    */
   lease(ttl: TtlOptions | number, options: { signal?: AbortSignal } = {}): Promise<Lease> {
-    return Lease.grant(this.link, this.keyspaceName, typeof ttl === "object" ? ttl : { ttl }, options.signal);
+    return Lease.grant(this.link, this.keyspaceName, typeof ttl === "object" ? ttl : { ttlMs: ttl }, options.signal);
   }
 
   /**

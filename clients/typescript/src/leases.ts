@@ -65,11 +65,6 @@ export class Lease {
     return new Lease(link, keyspace, id, Number(ttlMs), requestedAt);
   }
 
-  /** @deprecated Use `ttlMs`, which is the same. */
-  get ttl(): number {
-    return this.ttlMs;
-  }
-
   /** Aborted, with a reason, when the lease can no longer be relied on. Pass it to requests that need the lease. */
   get signal(): AbortSignal {
     if (now() >= this.#expiresAt) this.#lose("no keep-alive succeeded in time");

@@ -17,7 +17,7 @@ const WRITE_SUFFIXES = /,strict|,memory/g;
 export type Merge = (values: Uint8Array[]) => Data | Promise<Data>;
 
 /** The options of a put. The timeout covers the whole call. */
-export type ReadModifyWriteOptions = Omit<PutOptions, "context" | "keepTtl" | "requestId" | "ttl">;
+export type ReadModifyWriteOptions = Omit<PutOptions, "context" | "keepTtl" | "requestId">;
 
 /** The requests that the algorithm needs. `expiresAt` is in microseconds since the epoch; 0: never. */
 export interface Store {
@@ -33,7 +33,7 @@ export async function readModifyWrite(
   options: ReadModifyWriteOptions & { timeout: number },
 ): Promise<Written> {
   const { timeout, signal, fence, lease } = options;
-  const givenTtlMs = Number(ttlMillis(options));
+  const ttlMs = Number(ttlMillis(options)) || undefined;
   const deadline = performance.now() + checkTimeout(timeout);
   const left = () => Math.max(1, Math.min(timeout, deadline - performance.now()));
   let level = options.level ?? (lease !== undefined || fence ? "linearizable" : undefined);
@@ -45,8 +45,7 @@ export async function readModifyWrite(
     const got = new Got(response);
     const value = await merge(got.values);
     if (performance.now() >= deadline) throw notWritten("TIMED_OUT", `the read and merge took over ${timeout} ms`);
-    const expiresAt = givenTtlMs || lease !== undefined ? undefined : lastExpiry(response);
-    const ttlMs = givenTtlMs || remainingTtlMs(expiresAt, response);
+    const expiresAt = ttlMs || lease !== undefined ? undefined : lastExpiry(response);
     const write = { level, ttlMs, lease: lease ?? response.lease, fence, signal, timeout: left() };
     // Only a strong keyspace returns no context.
     const { context } = got.receipt;
@@ -86,14 +85,6 @@ function lastExpiry({ entry, siblings }: GetResponse): bigint | undefined {
   if (entry === undefined) return undefined;
   const expiries = [entry, ...siblings].map((item) => item.expiresAt);
   return expiries.includes(0n) ? 0n : expiries.reduce((last, at) => (at > last ? at : last));
-}
-
-/** Converts an expiry to a TTL, for servers up to 0.5.0, which ignore the expiry of a write. */
-function remainingTtlMs(expiresAt: bigint | undefined, { readAt }: GetResponse): number | undefined {
-  if (!expiresAt) return undefined;
-  // Servers before 0.5.0 do not report the time of the read.
-  const nowUs = Number(readAt) || Date.now() * 1000;
-  return Math.max(1, (Number(expiresAt) - nowUs) / 1000);
 }
 
 function notWritten(reason: string, problem: string): QuorateError {

@@ -27,14 +27,12 @@ export function decodeFile(bytes: Buffer): string {
   return bytes.toString(mark === "feff" || mark === "fffe" ? "utf16le" : "utf8").replace(/^\ufeff/, "");
 }
 
-/** A time to live of at least 1 ms. Setting more than one of these fails with the reason `FIELD_INVALID`. */
+/** A time to live of at least 1 ms. Setting both of these fails with the reason `FIELD_INVALID`. */
 export interface TtlOptions {
   /** The time to live in milliseconds. */
   ttlMs?: number;
   /** The time to live in seconds. */
   ttlSeconds?: number;
-  /** @deprecated Use `ttlMs`, which is the same, or `ttlSeconds`. */
-  ttl?: number;
 }
 
 /** Throws if the options of a request that cannot keep a TTL ask for that. */
@@ -47,12 +45,13 @@ export function refuseKeepTtl(options: object | undefined): void {
 /** Validates a TTL and converts it to milliseconds for the protocol, in which 0 selects the default. */
 export function ttlMillis(options: TtlOptions, { allowsKeepTtl = false } = {}): bigint {
   if (!allowsKeepTtl) refuseKeepTtl(options);
-  const { ttl, ttlMs, ttlSeconds } = options;
-  if (ttl === undefined && ttlMs === undefined && ttlSeconds === undefined) return 0n;
-  const given = Object.entries({ ttl, ttlMs, ttlSeconds }).filter(([, amount]) => amount !== undefined);
-  const [[field]] = given;
-  if (given.length > 1) throw invalid(field, "set only one of ttlMs, ttlSeconds and ttl");
-  const millis = ttlMs ?? ttl ?? Math.round(ttlSeconds! * 1000);
+  // If it were ignored, the key would be permanent.
+  if ((options as { ttl?: unknown }).ttl !== undefined) throw invalid("ttl", "has no unit; use ttlMs or ttlSeconds");
+  const { ttlMs, ttlSeconds } = options;
+  if (ttlMs === undefined && ttlSeconds === undefined) return 0n;
+  if (ttlMs !== undefined && ttlSeconds !== undefined) throw invalid("ttlMs", "set only one of ttlMs and ttlSeconds");
+  const field = ttlMs === undefined ? "ttlSeconds" : "ttlMs";
+  const millis = ttlMs ?? Math.round(ttlSeconds! * 1000);
   if (!(millis >= 1 && millis <= Number.MAX_SAFE_INTEGER)) throw invalid(field, `${millis} ms; allowed: 1 ms or more`);
   return BigInt(Math.floor(millis));
 }

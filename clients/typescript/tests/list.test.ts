@@ -27,13 +27,13 @@ test("list merges keys and sub-prefixes", { skip }, async () => {
   }
 });
 
-test("list continues after short pages, and folds those of old servers", async (context) => {
+test("list continues after short pages", async (context) => {
   const entries = (...keys: string[]) => keys.map((key) => ({ key: Buffer.from(key) }));
   const pages = [
     { entries: entries("b"), prefixes: [Buffer.from("a/")], nextPageToken: Uint8Array.of(1) },
     { nextPageToken: Uint8Array.of(2) },
-    { entries: entries("c/1", "c/2"), nextPageToken: Uint8Array.of(3) },
-    { entries: entries("c/3", "d") },
+    { prefixes: [Buffer.from("c/")], nextPageToken: Uint8Array.of(3) },
+    { entries: entries("d") },
   ];
   const node = new MockNode().on(Kv.method.scan, ({ request: { delimiter, pageToken } }) =>
     Buffer.from(delimiter).toString() === "/" ? pages[pageToken.at(0) ?? 0] : {},

@@ -61,7 +61,7 @@ describe("a cluster", { skip }, () => {
 
   test("TTL sets the expiry time", async () => {
     const before = Date.now();
-    await client.put("brief", "x", { ttl: 60_000 });
+    await client.put("brief", "x", { ttlMs: 60_000 });
     const { expiresAt } = await client.get("brief");
     assert.ok(expiresAt && Math.abs(expiresAt.getTime() - before - 60_000) < 10_000);
   });

@@ -96,7 +96,6 @@ describe("read, merge, write", { skip }, () => {
     const both = { ttlMs: 1000, ttlSeconds: 1 };
     const requests = [
       client.put("k", "v", both),
-      client.put("k", "v", { ttl: 1000, ttlMs: 1000 }),
       client.put("k", "v", { ttlSeconds: 0 }),
       client.compareAndSet("k", "v", { absent: true, ...both }),
       client.update("k", { increment: 1 }, both),
@@ -108,8 +107,25 @@ describe("read, merge, write", { skip }, () => {
     await Promise.all(requests.map((request) => assert.rejects(request, { reason: "FIELD_INVALID" })));
     for (const ttl of [60_000, { ttlMs: 60_000 }, { ttlSeconds: 60 }]) {
       const lease = await client.lease(ttl);
-      assert.deepEqual([lease.ttlMs, lease.ttl], [60_000, 60_000]);
+      assert.equal(lease.ttlMs, 60_000);
     }
+  });
+
+  test("the option ttl is refused, with its replacement", async () => {
+    const unitless = { ttl: 60_000 } as object;
+    const requests = [
+      client.put("unitless", "v", unitless),
+      client.compareAndSet("unitless", "v", { absent: true, ...unitless }),
+      client.update("unitless", { increment: 1 }, unitless),
+      client.transaction({ then: [{ put: "unitless", value: "v", ...unitless }] }),
+      client.readModifyWrite("unitless", union, unitless),
+      client.lease(unitless),
+      client.lock("unitless", unitless),
+      client.election("unitless").campaign("me", unitless),
+    ];
+    const refusal = { reason: "FIELD_INVALID", message: /use ttlMs or ttlSeconds/ };
+    await Promise.all(requests.map((request) => assert.rejects(request, refusal)));
+    assert.equal((await client.get("unitless")).value, undefined);
   });
 
   test("the cart example adds and lists items", () => {

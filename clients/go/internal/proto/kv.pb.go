@@ -1176,10 +1176,9 @@ type GetResponse struct {
 	// The order is that of `typed`; within a field: its values, counter, elements, then fields.
 	PartsExpireAt []uint64 `protobuf:"fixed64,7,rep,packed,name=parts_expire_at,json=partsExpireAt,proto3" json:"parts_expire_at,omitempty"`
 	// If a value expires: the cluster's time of the read, in microseconds since the epoch. A client computes
-	// the remaining TTL from it, not from its own clock. Otherwise, and before 0.5.0: 0.
+	// the remaining TTL from it, not from its own clock. Otherwise 0.
 	ReadAt uint64 `protobuf:"fixed64,8,opt,name=read_at,json=readAt,proto3" json:"read_at,omitempty"`
-	// With `with_lease`: the lease of the value whose dot is empty or starts with `log:`; 0: none. Servers up to 0.5.0
-	// report none.
+	// With `with_lease`: the lease of the value whose dot is empty or starts with `log:`; 0: none.
 	Lease         uint64 `protobuf:"varint,9,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1400,11 +1399,11 @@ type PutRequest struct {
 	// The lease to attach the key to; 0: none, which also detaches the key from its current lease.
 	Lease uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
 	// An existing key keeps its expiry, and its lease unless `lease` is set. `ttl_ms` then applies only to a new key.
-	// Linearizable only. Servers before 0.5.0 ignore it.
+	// Linearizable only.
 	KeepTtl bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
 	// The expiry, as a get reports it, for a write that replaces what it has read; 0: never. It overrides `ttl_ms` and the
 	// keyspace's default. If it has passed, the write still replaces values, but its own has expired. Not with
-	// `keep_ttl`. Servers up to 0.5.0 ignore it, so also send the remaining time in `ttl_ms`.
+	// `keep_ttl`.
 	ExpiresAt     *uint64 `protobuf:"fixed64,10,opt,name=expires_at,json=expiresAt,proto3,oneof" json:"expires_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2125,7 +2124,7 @@ type ScanRequest struct {
 	// permission and a keyspace with history.
 	SnapshotWith []*KeyspaceInterval `protobuf:"bytes,12,rep,name=snapshot_with,json=snapshotWith,proto3" json:"snapshot_with,omitempty"`
 	// Lists one level: keys that contain it after `prefix` are skipped, and reported in the response's `prefixes`. Each
-	// of those counts as one row. At most 16 bytes; empty: none. Servers before 0.5.0 ignore it.
+	// of those counts as one row. At most 16 bytes; empty: none.
 	Delimiter     []byte `protobuf:"bytes,13,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2327,7 +2326,6 @@ type ScanResponse struct {
 	// How the request was served.
 	Receipt *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// Identifies the keyspace. It differs in another cluster, and after the keyspace is recreated or restored.
-	// Earlier releases send 0.
 	KeyspaceIncarnation uint64 `protobuf:"fixed64,5,opt,name=keyspace_incarnation,json=keyspaceIncarnation,proto3" json:"keyspace_incarnation,omitempty"`
 	// The keyspace was created by a completed restore that included all keys with the request's prefix.
 	IsRestored bool `protobuf:"varint,6,opt,name=is_restored,json=isRestored,proto3" json:"is_restored,omitempty"`
@@ -3537,7 +3535,7 @@ type isExpect_State interface {
 }
 
 type Expect_Revision struct {
-	// Exactly this revision.
+	// Exactly this revision. It covers all siblings of the key, so a write on this condition replaces them all.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3,oneof"`
 }
 
@@ -5192,7 +5190,7 @@ type LeaseShowResponse struct {
 	Held []*LeaseHeld `protobuf:"bytes,8,rep,name=held,proto3" json:"held,omitempty"`
 	// With `all`: the ID at which the next page starts; 0: this was the last page.
 	Next uint64 `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`
-	// The responding node supports `all`. Older nodes ignore it.
+	// Whether the request had `all`.
 	All bool `protobuf:"varint,10,opt,name=all,proto3" json:"all,omitempty"`
 	// Internal: the number of the user who granted the lease; 0: unknown.
 	Owner         uint32 `protobuf:"varint,11,opt,name=owner,proto3" json:"owner,omitempty"`

@@ -60,7 +60,7 @@ type KvClient interface {
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
 	// Writes one key if it is in the expected state.
 	CompareAndSet(ctx context.Context, in *CompareAndSetRequest, opts ...grpc.CallOption) (*CompareAndSetResponse, error)
-	// Gives one key a new TTL, and keeps its values. Linearizable only. Since 0.5.0.
+	// Gives one key a new TTL, and keeps its values. Linearizable only.
 	Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error)
 	// Updates a counter, set or map, in a keyspace with that conflict policy.
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*UpdateResponse, error)
@@ -260,7 +260,7 @@ type KvServer interface {
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
 	// Writes one key if it is in the expected state.
 	CompareAndSet(context.Context, *CompareAndSetRequest) (*CompareAndSetResponse, error)
-	// Gives one key a new TTL, and keeps its values. Linearizable only. Since 0.5.0.
+	// Gives one key a new TTL, and keeps its values. Linearizable only.
 	Touch(context.Context, *TouchRequest) (*TouchResponse, error)
 	// Updates a counter, set or map, in a keyspace with that conflict policy.
 	Update(context.Context, *UpdateRequest) (*UpdateResponse, error)

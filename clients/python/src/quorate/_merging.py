@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from ._operations import expect, ttl_millis
 from ._proto import kv_pb2 as kv
 
@@ -27,9 +25,4 @@ def merged_write(
     if ttl is None and read.found:
         expiries_us = [item.expires_at for item in (read.entry, *read.siblings)]
         request.expires_at = max(expiries_us) if all(expiries_us) else 0
-        if request.expires_at:
-            # Servers up to 0.5.0 ignore `expires_at`, and those before it do not report the time of the read.
-            now_us = read.read_at or time.time_ns() // 1000
-            # A TTL of 0 ms would select the keyspace's default.
-            request.ttl_ms = max((request.expires_at - now_us) // 1000, 1)
     return request

@@ -379,17 +379,10 @@ def entry(wire: kv.KeyValue) -> Entry:
     )
 
 
-def listed(request: kv.ScanRequest, wire: kv.ScanResponse) -> list[Listed]:
+def listed(wire: kv.ScanResponse) -> list[Listed]:
     """Merges the keys and sub-prefixes of a page in key order."""
-    keys, prefixes = [], set(wire.prefixes)
-    for item in wire.entries:
-        # Servers before 0.5.0 ignore the delimiter, and return the keys of all levels.
-        name, delimiter, _ = item.key[len(request.prefix) :].partition(request.delimiter)
-        if delimiter:
-            prefixes.add(request.prefix + name + delimiter)
-        else:
-            keys.append(Listed(**vars(entry(item))))
-    items = [*keys, *(Listed(prefix, b"", 0, is_prefix=True) for prefix in prefixes)]
+    items = [Listed(**vars(entry(item))) for item in wire.entries]
+    items += [Listed(prefix, b"", 0, is_prefix=True) for prefix in wire.prefixes]
     return sorted(items, key=lambda item: item.key)
 
 

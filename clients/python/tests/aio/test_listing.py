@@ -17,12 +17,12 @@ async def test_list_merges_keys_and_sub_prefixes(strong):
             client.list("ls/", "")
 
 
-async def test_list_continues_after_short_pages_and_folds_those_of_old_servers(node):
+async def test_list_continues_after_short_pages(node):
     pages = {
         b"": kv.ScanResponse(entries=[{"key": b"b"}], prefixes=[b"a/"], next_page_token=b"1"),
         b"1": kv.ScanResponse(next_page_token=b"2"),
-        b"2": kv.ScanResponse(entries=[{"key": b"c/1"}, {"key": b"c/2"}], next_page_token=b"3"),
-        b"3": kv.ScanResponse(entries=[{"key": b"c/3"}, {"key": b"d"}]),
+        b"2": kv.ScanResponse(prefixes=[b"c/"], next_page_token=b"3"),
+        b"3": kv.ScanResponse(entries=[{"key": b"d"}]),
     }
     mock = node(lambda request, context: pages[request.page_token])
     async with quorate.aio.connect(mock.endpoint, timeout=30) as client:

@@ -182,35 +182,21 @@ async def test_a_slow_request_at_a_running_endpoint_is_not_abandoned(node):
     assert not second.requests
 
 
-async def ttl_ms_of_merge(node, *, expires_at_us, read_at_us):
+@pytest.mark.parametrize("remaining_us", [-5_000_000, 0, 60_000_000])
+async def test_merge_keeps_the_expiry_although_the_local_clock_is_wrong(node, remaining_us):
+    now_us = int(time.time() - 3600) * 10**6
+
     def handler(request, context):
         if isinstance(request, kv.PutRequest):
             return kv.PutResponse()
         return kv.GetResponse(
             found=True,
-            entry=kv.KeyValue(value=b"v", expires_at=expires_at_us),
-            read_at=read_at_us,
+            entry=kv.KeyValue(value=b"v", expires_at=now_us + remaining_us),
+            read_at=now_us,
             receipt=kv.Receipt(level=kv.Rung(level=kv.LEVEL_EVENTUAL, copies=kv.COPIES_QUORUM)),
         )
 
     only = node(handler)
     async with quorate.aio.connect(only.endpoint) as client:
         await client.read_modify_write("k", b"".join)
-    return only.requests[-1].ttl_ms
-
-
-@pytest.mark.parametrize("clock_error_seconds", [-3600, 3600])
-async def test_merge_keeps_the_expiry_although_the_local_clock_is_wrong(node, clock_error_seconds):
-    now_us = int(time.time() - clock_error_seconds) * 10**6
-    assert await ttl_ms_of_merge(node, expires_at_us=now_us + 60 * 10**6, read_at_us=now_us) == 60_000
-
-
-async def test_merge_uses_the_local_clock_if_the_server_reports_no_time(node):
-    expires_at_us = int(time.time() + 600) * 10**6
-    assert 570_000 < await ttl_ms_of_merge(node, expires_at_us=expires_at_us, read_at_us=0) <= 600_000
-
-
-@pytest.mark.parametrize("remaining_us", [-5_000_000, 0, 999])
-async def test_merge_never_sends_a_ttl_of_zero_for_an_expiring_value(node, remaining_us):
-    now_us = int(time.time()) * 10**6
-    assert await ttl_ms_of_merge(node, expires_at_us=now_us + remaining_us, read_at_us=now_us) == 1
+    assert (only.requests[-1].expires_at, only.requests[-1].ttl_ms) == (now_us + remaining_us, 0)

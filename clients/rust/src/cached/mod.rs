@@ -369,15 +369,12 @@ impl Inner {
     ) -> Result<Fetched, CachedError> {
         let previous = self.copy.lock().clone();
         let requested_at = environment::wall_clock();
-        let mut found = PrefixScan::read(&self.client, self.scan(ladder, budget)).await?;
+        let found = PrefixScan::read(&self.client, self.scan(ladder, budget)).await?;
         let mut is_incomplete = false;
         if let Some(copy) = &previous {
             is_incomplete = found.is_empty_replacement(copy)
                 || (self.is_for_instance()
                     && found.is_partial_replacement(copy, &self.client).await?);
-            if found.incarnation == 0 {
-                found.incarnation = copy.incarnation;
-            }
         }
         if !is_incomplete {
             let receipt = &found.state.receipt;

@@ -18,7 +18,7 @@ use crate::response::ScanPage;
 pub(super) struct PrefixScan {
     pub state: CachedState,
     pub revision: Revision,
-    /// The keyspace's incarnation, or 0 from a node of an earlier release.
+    /// The keyspace's incarnation.
     pub incarnation: u64,
     is_restored: bool,
 }
@@ -62,7 +62,7 @@ impl PrefixScan {
 
     /// Whether the keyspace is not known to be the one that `copy` was read from.
     pub(super) fn is_from_other_keyspace(&self, copy: &Snapshot) -> bool {
-        self.incarnation != 0 && self.incarnation != copy.incarnation
+        self.incarnation != copy.incarnation
     }
 
     /// Whether another keyspace has no key under the prefix, although `copy` has some.

@@ -82,7 +82,7 @@ export class Reader {
       if (await this.#isIncomplete({ values, page }, signal)) {
         throw new QuorateError(REPLACED, { reason: "KEYSPACE_REPLACED", isRetryable: true });
       }
-      this.applied = { values, readAt, progress, incarnation: page.keyspaceIncarnation || this.applied.incarnation };
+      this.applied = { values, readAt, progress, incarnation: page.keyspaceIncarnation };
       if (!progress?.rollout) return this.applied;
       const version = { ...this.applied, values: new Map(values) };
       for (const [key, value] of (await this.#scan(`${this.dir}staged/${progress.rollout}/`, signal)).values) {
@@ -127,7 +127,7 @@ export class Reader {
   /** Whether another keyspace lacks a known name, and neither a restore nor a step explains that. */
   async #isIncomplete({ values, page }: Scanned, signal: AbortSignal | undefined): Promise<boolean> {
     const known = this.applied;
-    if ([0n, known.incarnation].includes(page.keyspaceIncarnation) || known.values.size === 0) return false;
+    if (page.keyspaceIncarnation === known.incarnation || known.values.size === 0) return false;
     if (values.size === 0 || known.incarnation === 0n || page.isRestored) return values.size === 0;
     const hasStep = new Map<string, boolean>();
     for (const name of known.values.keys()) {

@@ -61,7 +61,7 @@ class Instance:
                     "the cluster or keyspace was replaced, and lacks this configuration; "
                     "run `quorate backup restore`, or `quorate config apply` without stages"
                 )
-            applied = state.Snapshot(dict(values), read_at, page.keyspace_incarnation or known.incarnation)
+            applied = state.Snapshot(dict(values), read_at, page.keyspace_incarnation)
             if version is None or not version.rollout:
                 return applied, values, version
             staged, _ = self._scan(self._dir + b"staged/%d/" % version.rollout)
@@ -85,7 +85,7 @@ class Instance:
         self, values: dict[bytes, bytes], page: kv.ScanResponse, known: state.Snapshot
     ) -> bool:
         """Whether another keyspace lacks a known name, and neither a restore nor a step explains that."""
-        if page.keyspace_incarnation in (0, known.incarnation) or not known.values:
+        if page.keyspace_incarnation == known.incarnation or not known.values:
             return False
         if not values or not known.incarnation or page.is_restored:
             return not values

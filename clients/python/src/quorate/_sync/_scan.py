@@ -57,14 +57,9 @@ class Scan:
 
     def _listed(self) -> Iterator[Listed]:
         """Iterates over the keys and sub-prefixes of a scan with a delimiter."""
-        assert isinstance(self._request, kv.ScanRequest)
-        last_key = b""
         for response in self._responses():
-            for item in responses.listed(self._request, response):
-                # With servers before 0.5.0, a sub-prefix can span pages.
-                if item.key != last_key:
-                    yield item
-                last_key = item.key
+            for item in responses.listed(response):
+                yield item
 
     def _responses(self) -> Iterator[Any]:
         page_token = b""

@@ -56,14 +56,9 @@ class Scan:
 
     async def _listed(self) -> AsyncIterator[Listed]:
         """Iterates over the keys and sub-prefixes of a scan with a delimiter."""
-        assert isinstance(self._request, kv.ScanRequest)
-        last_key = b""
         async for response in self._responses():
-            for item in responses.listed(self._request, response):
-                # With servers before 0.5.0, a sub-prefix can span pages.
-                if item.key != last_key:
-                    yield item
-                last_key = item.key
+            for item in responses.listed(response):
+                yield item
 
     async def _responses(self) -> AsyncIterator[Any]:
         page_token = b""

@@ -574,15 +574,14 @@ export type GetResponse = Message<"quorate.v1.GetResponse"> & {
 
   /**
    * If a value expires: the cluster's time of the read, in microseconds since the epoch. A client computes
-   * the remaining TTL from it, not from its own clock. Otherwise, and before 0.5.0: 0.
+   * the remaining TTL from it, not from its own clock. Otherwise 0.
    *
    * @generated from field: fixed64 read_at = 8;
    */
   readAt: bigint;
 
   /**
-   * With `with_lease`: the lease of the value whose dot is empty or starts with `log:`; 0: none. Servers up to 0.5.0
-   * report none.
+   * With `with_lease`: the lease of the value whose dot is empty or starts with `log:`; 0: none.
    *
    * @generated from field: uint64 lease = 9;
    */
@@ -794,7 +793,7 @@ export type PutRequest = Message<"quorate.v1.PutRequest"> & {
 
   /**
    * An existing key keeps its expiry, and its lease unless `lease` is set. `ttl_ms` then applies only to a new key.
-   * Linearizable only. Servers before 0.5.0 ignore it.
+   * Linearizable only.
    *
    * @generated from field: bool keep_ttl = 9;
    */
@@ -803,7 +802,7 @@ export type PutRequest = Message<"quorate.v1.PutRequest"> & {
   /**
    * The expiry, as a get reports it, for a write that replaces what it has read; 0: never. It overrides `ttl_ms` and the
    * keyspace's default. If it has passed, the write still replaces values, but its own has expired. Not with
-   * `keep_ttl`. Servers up to 0.5.0 ignore it, so also send the remaining time in `ttl_ms`.
+   * `keep_ttl`.
    *
    * @generated from field: optional fixed64 expires_at = 10;
    */
@@ -1298,7 +1297,7 @@ export type ScanRequest = Message<"quorate.v1.ScanRequest"> & {
 
   /**
    * Lists one level: keys that contain it after `prefix` are skipped, and reported in the response's `prefixes`. Each
-   * of those counts as one row. At most 16 bytes; empty: none. Servers before 0.5.0 ignore it.
+   * of those counts as one row. At most 16 bytes; empty: none.
    *
    * @generated from field: bytes delimiter = 13;
    */
@@ -1381,7 +1380,6 @@ export type ScanResponse = Message<"quorate.v1.ScanResponse"> & {
 
   /**
    * Identifies the keyspace. It differs in another cluster, and after the keyspace is recreated or restored.
-   * Earlier releases send 0.
    *
    * @generated from field: fixed64 keyspace_incarnation = 5;
    */
@@ -2082,7 +2080,7 @@ export type Expect = Message<"quorate.v1.Expect"> & {
    */
   state: {
     /**
-     * Exactly this revision.
+     * Exactly this revision. It covers all siblings of the key, so a write on this condition replaces them all.
      *
      * @generated from field: uint64 revision = 1;
      */
@@ -3154,7 +3152,7 @@ export type LeaseShowResponse = Message<"quorate.v1.LeaseShowResponse"> & {
   next: bigint;
 
   /**
-   * The responding node supports `all`. Older nodes ignore it.
+   * Whether the request had `all`.
    *
    * @generated from field: bool all = 10;
    */
@@ -3905,7 +3903,7 @@ export const Kv: GenService<{
     output: typeof CompareAndSetResponseSchema;
   },
   /**
-   * Gives one key a new TTL, and keeps its values. Linearizable only. Since 0.5.0.
+   * Gives one key a new TTL, and keeps its values. Linearizable only.
    *
    * @generated from rpc quorate.v1.Kv.Touch
    */
