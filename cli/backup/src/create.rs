@@ -66,7 +66,6 @@ struct ActiveBackup {
     cursors: Option<ReplicaCursors>,
     retention: v1::KeepHistoryRequest,
     retention_sent_at: Option<Instant>,
-    computes_digests: bool,
     /// The scan that runs between passes. The first pass after its end records the result.
     scan: Option<DigestScan>,
 }
@@ -128,7 +127,6 @@ impl BackupWriter<'_> {
         let (mut scanned_at, mut scan_time) = (started, Duration::ZERO);
         loop {
             if let Some(backup) = &active.backup
-                && active.computes_digests
                 && active.scan.is_none()
                 && scanned_at.elapsed() >= pause_min.max(scan_time * SCAN_PAUSE_FACTOR)
             {
@@ -379,14 +377,11 @@ impl BackupWriter<'_> {
                 .through
                 .max(Timestamp(survey_response.now).saturating_add(HISTORY_START_DELAY).0);
         }
-        active.computes_digests = survey_response.computes_digests;
         if active.cursors.is_none() {
             self.cover_acknowledged_writes(&catalog, &mut pass).await?;
             // Digests take a scan of all keys, which must not delay the later passes of a continuous backup.
-            if survey_response.computes_digests {
-                let keyspaces = catalog.keyspaces.iter();
-                pass.digests = keyspaces.map(|it| (it.incarnation, Default::default())).collect();
-            }
+            let keyspaces = catalog.keyspaces.iter();
+            pass.digests = keyspaces.map(|it| (it.incarnation, Default::default())).collect();
         }
         Ok(Manifest { catalog: Some(catalog), ..pass })
     }
@@ -405,16 +400,6 @@ impl BackupWriter<'_> {
         left_out.extend(
             closed.map(|keyspace| format!("keyspace {}: it is being restored", keyspace.name)),
         );
-        // Nodes of release 2 do not repair this.
-        let collisions = Collisions::among([&*catalog]);
-        let colliding =
-            catalog.keyspaces.extract_if(.., |it| collisions.is_colliding_link_state(it));
-        left_out.extend(colliding.map(|keyspace| {
-            format!(
-                "keyspace {}: it shares its incarnation with another; upgrade the nodes",
-                keyspace.name
-            )
-        }));
         left_out
     }
 

@@ -75,9 +75,6 @@ impl BackupError {
             Self::Exists { name } => format!(
                 "use another name (for a restore: `--keyspace {name}=NEW`), or drop it permanently with `quorate keyspace drop {name}`"
             ),
-            Self::Client { source, .. } if source.code() == tonic::Code::Unimplemented => {
-                "the nodes run an older version: upgrade them, or use `quorate export`".to_owned()
-            }
             Self::Client { source, .. } if source.is_retryable() => {
                 "check `quorate status`, then run the same command again".to_owned()
             }

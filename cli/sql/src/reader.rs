@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use quorate_client::{
-    AggregateOptions, Client, ClientError, Code, Entry, Group, QueryOptions, ReadOptions, Receipt,
+    AggregateOptions, Client, ClientError, Entry, Group, QueryOptions, ReadOptions, Receipt,
     ScanOptions, ScanPage,
 };
 use quorate_proto::v1;
@@ -208,7 +208,7 @@ impl Reader {
         last.request_page(self)?;
         last.wait(self)?;
         let reads = &mut self.state.lock().receipt.reads;
-        // The newest revision is the last probe's, unless the cluster predates `snapshot_with`.
+        // The newest revision is the last probe's.
         let newest = reads.iter().filter_map(|read| read.revision).max();
         let common = newest.filter(|_| reads.iter().all(is_linearizable));
         for read in reads {
@@ -281,12 +281,9 @@ impl Reader {
         };
         let client = self.client.keyspace(keyspace)?;
         let page = self.runtime.block_on(client.aggregate(options.clone()));
-        let page = page.map_err(|error| match (&error, error.reason()) {
-            // A term is too long to send, or the cluster runs an older version.
-            (_, Some(Reason::FieldInvalid)) => SqlError::NeedsRows,
-            (ClientError::Server(error), _) if error.code == Code::Unimplemented => {
-                SqlError::NeedsRows
-            }
+        let page = page.map_err(|error| match error.reason() {
+            // A term is too long to send.
+            Some(Reason::FieldInvalid) => SqlError::NeedsRows,
             _ => error.into(),
         })?;
         let rows = (page.groups.len() as u64, page.keys_with_siblings);

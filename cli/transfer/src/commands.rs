@@ -37,11 +37,7 @@ pub fn export_keyspace<'a>(
     observer: &'a mut dyn Observer,
 ) -> LocalBoxFuture<'a, Result<ExportSummary, TransferError>> {
     Box::pin(async move {
-        let rows = rows(client, options, keyspace).await;
-        let rows = rows.map_err(|source| TransferError::Stopped {
-            name: "the first key".to_owned(),
-            source,
-        })?;
+        let rows = rows(client, options, keyspace);
         let (summary, ()) = export(target, rows, observer).await?;
         Ok(summary)
     })

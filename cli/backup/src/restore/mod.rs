@@ -16,10 +16,6 @@ use crate::revision_lead::{required_revision, revision_at};
 use crate::secret_keys::NeededKeys;
 use crate::{Archive, BackupError, Observer};
 
-/// The options that release 2 neither saves nor restores.
-const GEOGRAPHY_OPTIONS: &str =
-    "--survive, --leaders and --lease-reads; set those that you need with `quorate keyspace alter`";
-
 /// Selects the data to restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
@@ -256,14 +252,6 @@ impl<'a> Plan<'a> {
             await_indexes(admin, &planned.keyspace, observer).await?;
         }
         let target = cluster.catalog.unwrap_or_default();
-        let has_geography = |keyspace: &SavedKeyspace| keyspace.geography.is_some();
-        if catalog.keyspaces.iter().any(has_geography)
-            && !target.keyspaces.iter().all(has_geography)
-        {
-            observer.on_message(&format!(
-                "the nodes run an earlier release, which does not restore {GEOGRAPHY_OPTIONS}"
-            ));
-        }
         if catalog.checks_rights && !target.checks_rights {
             observer.on_message(
                 "access control was on in the source cluster but is off in this one: run `quorate auth enable`",
@@ -279,9 +267,10 @@ fn report_omissions(point: &RestorePoint<'_>, keyspaces: &[KeyspacePlan], observ
         observer.on_message(&format!("not in the backup: {item}"));
     }
     if keyspaces.iter().any(|it| it.keyspace.geography.is_none()) {
-        observer.on_message(&format!(
-            "the backup is from an earlier release, which did not save {GEOGRAPHY_OPTIONS}"
-        ));
+        observer.on_message(
+            "the backup is from an earlier release, which did not save --survive, --leaders and \
+             --lease-reads; set those that you need with `quorate keyspace alter`",
+        );
     }
     for KeyspacePlan { keyspace, from, .. } in keyspaces {
         if point.collisions.affects(keyspace.incarnation) {

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::{Client, KeyspaceChange, MaintenanceChange};
-use quorate_gateway::geography_as_json;
 use quorate_proto::v1;
+use quorate_server::admin::as_json::geography_as_json;
 use quorate_types::{
     Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, format_duration,
     parse_duration,
 };
 use serde_json::{Value, json};
 
-use crate::cli::config::quota_merge::await_single_range;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -252,15 +251,11 @@ async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<
         return Err(CliError::usage("nothing to change", hint));
     }
     let admin = client.admin();
-    let sets_quota = change.quota_bytes.is_some_and(|bytes| bytes > 0);
-    let mut altered = admin
+    let altered = admin
         .alter_keyspace_replicated(&args.name, args.replication.unwrap_or(0), change, maintenance)
         .await?;
     if args.replication.is_some() {
         output.notice("replicas change in the background; `quorate ranges` shows them");
-    }
-    if sets_quota {
-        altered = await_single_range(client, output, altered).await?;
     }
     warn_of_unused_options(output, &altered, args.limits.history, None);
     print_one(output, &altered, "altered")

@@ -21,8 +21,6 @@ const WARNING: &str = "Writes that only the missing nodes have will be lost, eve
 const OLD_COPY_WARNING: &str = "A node that was restored from a snapshot has the last replica of a range. All writes to \
                                 that range since the snapshot will be lost. The node deletes its other outdated \
                                 replicas, and copies them from other nodes.";
-const ETCD_WARNING: &str = "The upgrade is not finished, so an etcd keyspace will issue the lost revisions again. Restart \
-                            its clients afterwards.";
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -53,9 +51,6 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
         output.notice(WARNING);
         if lost.iter().any(|it| it.is_old_copy) {
             output.notice(OLD_COPY_WARNING);
-        }
-        if lost.iter().any(|it| it.reuses_etcd_revisions) {
-            output.notice(ETCD_WARNING);
         }
         if args.confirm.require(&output, &format!("Recover {} range(s)?", ids.len()))? {
             for batch in ids.chunks(RANGES_PER_REQUEST) {

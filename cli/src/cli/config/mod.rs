@@ -10,7 +10,6 @@ mod export;
 pub(super) mod flag;
 mod preview;
 mod quota;
-pub(super) mod quota_merge;
 mod read;
 pub(super) mod render;
 mod rollout;

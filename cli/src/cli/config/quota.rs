@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::{Client, KeyspaceChange};
-use quorate_proto::v1::{Keyspace, PrefixUse};
+use quorate_proto::v1::PrefixUse;
 use quorate_types::PrefixQuota;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -14,7 +14,6 @@ use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::output::Output;
-use super::quota_merge::await_single_range;
 use super::schema::prefix_of;
 use crate::cli::output::table::table;
 
@@ -44,8 +43,7 @@ counts keys and current values, not old versions. Eventual writes are never reje
 counted once they are committed to the log. The prefix's configuration history is limited
 separately, to 16 times the quota plus 10,000 keys and 4 MiB.
 
-Quotas require an ordered keyspace in strong or mixed mode. Do not set one during an upgrade: a
-node without support for prefix quotas would apply writes differently.")]
+Quotas require an ordered keyspace in strong or mixed mode.")]
 pub(in crate::cli) struct SetArgs {
     /// Key prefix
     prefix: OsString,
@@ -119,11 +117,11 @@ async fn pending_prefixes(client: &Client, usages: &[PrefixUse]) -> Result<Vec<S
         .collect())
 }
 
-async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<Keyspace, CliError> {
+async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<(), CliError> {
     let change =
         KeyspaceChange { quotas: vec![(prefix.to_owned(), quota)], ..KeyspaceChange::default() };
-    let admin = client.admin();
-    Ok(admin.alter_keyspace(client.keyspace_name(), change).await?)
+    client.admin().alter_keyspace(client.keyspace_name(), change).await?;
+    Ok(())
 }
 
 /// Waits until a quota is enforced or removed. Returns its usage if it is enforced.
@@ -155,8 +153,7 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
         max_keys: args.max_keys.unwrap_or(0),
         max_bytes: args.max_bytes.unwrap_or(0),
     };
-    let keyspace = change(client, &prefix, quota).await?;
-    await_single_range(client, output, keyspace).await?;
+    change(client, &prefix, quota).await?;
     match wait_until_enforced(client, &prefix, Some(quota)).await? {
         Some(usage) => print(output, &[usage]),
         None => {
