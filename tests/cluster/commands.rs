@@ -17,7 +17,6 @@ async fn basic_commands_work() {
     operators(&cluster).await;
     advice(&cluster).await;
     habits(&cluster).await;
-    saved_context_as_file(&cluster).await;
 }
 
 /// Commands and files that users of etcd and Consul bring along.
@@ -34,29 +33,6 @@ async fn habits(cluster: &Cluster) {
     let listed = cluster.expect(0, "lease list -o json").await.json();
     assert_eq!(listed, json!({"leases": [{"id": lease, "ttl_ms": 600_000, "key_count": 1}]}));
     cluster.expect_stderr(2, "del habit/ --prefix", "tip: `quorate delete KEY`").await;
-}
-
-/// `--context NAME` must not run on the current cluster if NAME is a saved context.
-async fn saved_context_as_file(cluster: &Cluster) {
-    let home = tempfile::tempdir().unwrap();
-    let shell = cluster.cli().env("HOME", home.path()).in_dir(home.path());
-    shell.run_all(&["login --context-name staging", "put live 1"]).await;
-    for command in [
-        "put live 2",
-        "delete live",
-        "get live",
-        "await live",
-        "incr live",
-        "set-add live a",
-        "set-remove live a",
-        "map-put live f v",
-        "map-remove live f",
-    ] {
-        let line = format!("{command} --context staging");
-        shell.expect_stderr(2, &line, "`--context-name staging` selects the cluster").await;
-    }
-    assert_eq!(shell.expect(0, "get live --context ./staging").await.text(), "1");
-    shell.expect(0, "put live 2 --context staging").await;
 }
 
 async fn keys(cluster: &Cluster) {

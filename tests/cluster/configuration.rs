@@ -369,12 +369,12 @@ async fn merge_concurrent_writes(cluster: &Cluster, key: &str, values: [&str; 4]
     let first = cluster.expect(0, &["put", key, values[0]]).await.text();
     let seen = cluster.dir().join(format!("{key}.seen"));
     let other = cluster.dir().join(format!("{key}.other"));
-    let context = ["--context", seen.to_str().unwrap()];
+    let context = ["--context-file", seen.to_str().unwrap()];
     let get = [&["get", key][..], &eventual, &context].concat();
     cluster.expect(0, &get).await;
     std::fs::copy(&seen, &other).unwrap();
     for (value, context) in [(values[1], &seen), (values[2], &other)] {
-        let context = ["--context", context.to_str().unwrap()];
+        let context = ["--context-file", context.to_str().unwrap()];
         let put = [&["put", key, value][..], &eventual, &context].concat();
         cluster.expect(0, &put).await;
     }

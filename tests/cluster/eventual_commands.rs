@@ -33,7 +33,7 @@ async fn conflict(cluster: &Cluster, key: &str, values: [&str; 2]) -> [String; 2
     std::fs::write(&empty, b"").unwrap();
     let first = docs.expect(0, &["put", key, values[0]]).await.text();
     let empty = empty.to_str().unwrap();
-    let second = docs.expect(0, &["put", key, values[1], "--context", empty]).await;
+    let second = docs.expect(0, &["put", key, values[1], "--context-file", empty]).await;
     let seen = std::fs::read(cluster.dir().join("empty")).unwrap();
     assert!(!seen.is_empty(), "the new context is written back");
     [first, second.text()]
@@ -48,20 +48,20 @@ async fn contexts(cluster: &Cluster) {
 
     let seen = cluster.dir().join("seen");
     let seen = seen.to_str().unwrap();
-    docs.expect(0, &["get", "title", "--context", seen]).await;
+    docs.expect(0, &["get", "title", "--context-file", seen]).await;
     docs.expect(0, "put title B").await;
     // This context covers A, which is already replaced, but not B.
-    docs.expect(0, &["put", "title", "C", "--context", seen]).await;
+    docs.expect(0, &["put", "title", "C", "--context-file", seen]).await;
     let got = docs.expect(0, "get title -o json").await.json();
     assert_eq!(values(&got), ["B", "C"], "{got}");
     assert!(got["context"].is_string(), "{got}");
 
     // The context saved by that put covers only C. The context from a get covers both.
-    docs.expect(0, &["get", "title", "--context", seen]).await;
-    docs.expect(0, &["put", "title", "D", "--context", seen]).await;
+    docs.expect(0, &["get", "title", "--context-file", seen]).await;
+    docs.expect(0, &["put", "title", "D", "--context-file", seen]).await;
     assert_eq!(docs.expect(0, "get title").await.stdout, b"D\n");
 
-    docs.expect_stderr(2, &["put", "other", "v", "--context", seen], "context").await;
+    docs.expect_stderr(2, &["put", "other", "v", "--context-file", seen], "context").await;
     docs.expect(3, "get other").await;
 }
 
@@ -238,7 +238,7 @@ async fn sets(cluster: &Cluster) {
     let empty = cluster.dir().join("nothing-seen");
     std::fs::write(&empty, b"").unwrap();
     let context = empty.to_str().unwrap();
-    typed.expect(0, &["set-remove", "s", "blue", "--context", context]).await;
+    typed.expect(0, &["set-remove", "s", "blue", "--context-file", context]).await;
     let got = typed.expect(0, "get s -o json").await.json();
     assert_eq!(got["set"], json!(["blue", "green"]), "{got}");
 }

@@ -105,7 +105,7 @@ async fn json_lines_preserve_siblings_and_ttls() {
         let keyspace = cluster.keyspace(mode);
         let level = ["--level", "eventual:quorum"];
         let empty_context = cluster.dir().join("unseen");
-        let context_args = ["--context", empty_context.to_str().unwrap()];
+        let context_args = ["--context-file", empty_context.to_str().unwrap()];
         for (value, flags) in [("one", &["--ttl", "1h"][..]), ("two", &[]), ("three", &[])] {
             std::fs::write(&empty_context, b"").unwrap();
             let put = [&["put", "s", value], &level[..], &context_args, flags].concat();

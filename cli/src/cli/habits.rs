@@ -76,5 +76,5 @@ pub(super) const TIPS: &[(&str, &str)] = &[
     ("* --password, * -a", "`quorate login USER` asks for the password and saves a session"),
     ("* --command-timeout, * --dial-timeout", "`--timeout 5s` limits a request, including its retries"),
     ("-p, -u, * --host, * --port, * --endpoint", "`--endpoints HOST:PORT` selects the nodes"),
-    ("* --context", "`--context-name NAME` selects a saved context"),
+    ("* --context", "`--context-name NAME` selects a saved context, and `--context-file FILE` holds the causal context of a key"),
 ];

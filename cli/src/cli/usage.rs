@@ -151,6 +151,7 @@ mod tests {
             ("scan 0 MATCH app*", "literal prefix"),
             ("-p 6379 get k", "--endpoints"),
             ("status --context staging", "--context-name NAME"),
+            ("put k v --context seen", "--context-file FILE"),
         ] {
             let error = parse(line).expect_err(line);
             let tips: Vec<_> = error.lines().filter(|it| it.contains("tip: ")).collect();

@@ -60,7 +60,7 @@ async fn restore_recovers_metadata_and_rejects_old_tokens() {
         cluster.expect(0, &line.replace("DIR", dir)).await;
     }
     cluster.expect(0, &format!("put k v --level eventual:one --token {dir}/token")).await;
-    cluster.expect(0, &format!("get k --level eventual:one --context {dir}/context")).await;
+    cluster.expect(0, &format!("get k --level eventual:one --context-file {dir}/context")).await;
     cluster.expect(0, &format!("backup create {dir}")).await;
     let before = show_metadata(&cluster).await;
     let lost_revision = cluster.client().put("ghost", "").await.unwrap().revision;
@@ -85,7 +85,7 @@ async fn restore_recovers_metadata_and_rejects_old_tokens() {
     other
         .expect_stderr(
             2,
-            &format!("put k v --level eventual:one --context {dir}/context"),
+            &format!("put k v --level eventual:one --context-file {dir}/context"),
             "predates a restore",
         )
         .await;

@@ -7,14 +7,12 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
-use clap::builder::{PathBufValueParser, TypedValueParser};
 use quorate_client::{ReadOptions, Receipt, WriteOptions};
 
 use super::consistency::{LevelArgs, save_state_file};
 use crate::cli::error::CliError;
 use crate::cli::input;
 use crate::cli::output::Output;
-use crate::cli::saved_context::SavedContexts;
 
 /// Maximum size of a context file, in bytes.
 const CONTEXT_MAX_BYTES: u64 = 1 << 20;
@@ -27,38 +25,12 @@ pub(in crate::cli) struct KeyArgs {
     /// Causal context file, updated after the request. At any level, a write replaces only the values that the
     /// context covers. If the file does not exist, the write has no context; if the file is empty, it replaces
     /// nothing and becomes a sibling. Keyspaces of mode strong have no contexts: use `cas`
-    #[arg(long = "context-file", alias = "context", value_name = "FILE", value_parser = file_parser())]
+    #[arg(long = "context-file", value_name = "FILE")]
     context: Option<PathBuf>,
     /// Observe all eventual writes acknowledged by a majority of the key's primaries (linearizable level,
     /// mixed keyspaces)
     #[arg(long)]
     fence: bool,
-}
-
-/// Parses the path of a context file. Every option with the alias `--context` must use it.
-pub(super) fn file_parser() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().try_map(|path| refuse_saved_context(path, SavedContexts::load))
-}
-
-/// Refuses the name of a saved context, unless a file has that name. In kubectl and Docker, `--context NAME`
-/// selects a cluster, whereas here the command would run on the current one.
-fn refuse_saved_context(
-    path: PathBuf,
-    load: impl FnOnce() -> Result<SavedContexts, CliError>,
-) -> Result<PathBuf, String> {
-    let is_file = path.is_absolute() || path.starts_with(".") || path.is_file();
-    let Some(name) = path.to_str().filter(|_| !is_file) else {
-        return Ok(path);
-    };
-    let problem = match load() {
-        Ok(saved) if !saved.contexts.contains_key(name) => return Ok(path),
-        Ok(_) => "it names a saved context, but this option takes a file".to_owned(),
-        Err(error) => format!("failed to check whether it names a saved context: {error}"),
-    };
-    Err(format!(
-        "{problem}. Nothing was sent: `--context-name {name}` selects the cluster, and \
-         `--context-file ./{name}` names the file"
-    ))
 }
 
 impl KeyArgs {
@@ -114,41 +86,7 @@ impl KeyArgs {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use clap::CommandFactory;
-
     use super::*;
-    use crate::cli::Cli;
-    use crate::cli::saved_context::SavedContext;
-
-    #[test]
-    fn a_saved_context_is_refused_unless_a_file_has_its_name() {
-        // Tests run in the package's root, which has the file `Cargo.toml` and the directory `docs`.
-        let contexts =
-            ["staging", "docs", "Cargo.toml"].map(|name| (name.into(), SavedContext::default()));
-        let saved = SavedContexts { current: None, contexts: contexts.into() };
-        let check = |value: &str| refuse_saved_context(value.into(), || Ok(saved.clone()));
-        assert!(check("staging").unwrap_err().contains("`--context-name staging`"));
-        assert!(check("docs").is_err());
-        for value in ["./staging", "seen", "Cargo.toml"] {
-            assert_eq!(check(value), Ok(value.into()));
-        }
-        let unreadable = || Err(CliError::usage("unreadable", ""));
-        assert!(refuse_saved_context("seen".into(), unreadable).is_err());
-        assert!(refuse_saved_context("./seen".into(), unreadable).is_ok());
-    }
-
-    #[test]
-    fn context_is_only_an_alias_of_the_file_option() {
-        fn check(command: &clap::Command) {
-            for option in command.get_arguments() {
-                assert_ne!(option.get_long(), Some("context"), "{}", command.get_name());
-                let has_alias = option.get_all_aliases().unwrap_or_default().contains(&"context");
-                assert_eq!(has_alias, option.get_long() == Some("context-file"));
-            }
-            command.get_subcommands().for_each(check);
-        }
-        check(&Cli::command());
-    }
 
     #[test]
     fn missing_and_empty_context_files_differ() {

@@ -9,7 +9,6 @@ use quorate_client::{Client, Receipt};
 use serde_json::json;
 
 use super::consistency::{TOKEN_MAX_BYTES, save_state_file};
-use super::context::file_parser;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -34,7 +33,7 @@ pub(in crate::cli) struct AwaitArgs {
     #[arg(long, value_name = "FILE")]
     token: Option<PathBuf>,
     /// Wait for the writes covered by this causal context file
-    #[arg(long = "context-file", alias = "context", value_name = "FILE", value_parser = file_parser(), requires = "key")]
+    #[arg(long = "context-file", value_name = "FILE", requires = "key")]
     context: Option<PathBuf>,
 }
 

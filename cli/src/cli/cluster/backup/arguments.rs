@@ -170,9 +170,6 @@ pub(in crate::cli) struct RestoreArgs {
     at: Option<PointInTime>,
     #[command(flatten)]
     keyspaces: ExplicitKeyspaces,
-    /// New name for the restored keyspace; requires exactly one --keyspace
-    #[arg(long = "as", value_name = "NEW", hide = true)]
-    new_name: Option<String>,
     /// Restore only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
@@ -186,16 +183,8 @@ pub(in crate::cli) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) fn choice(&self) -> Result<RestoreOptions, CliError> {
-        if self.new_name.is_some() && self.keyspaces.0.len() != 1 {
-            return Err(CliError::usage(
-                "--as requires exactly one keyspace",
-                "use --keyspace OLD=NEW",
-            ));
-        }
         let keyspaces = self.keyspaces.0.iter().map(|argument| {
-            let (old, new) = argument
-                .split_once('=')
-                .unwrap_or((argument, self.new_name.as_ref().unwrap_or(argument)));
+            let (old, new) = argument.split_once('=').unwrap_or((argument, argument));
             Ok((validate_keyspace(old)?, validate_keyspace(new)?))
         });
         Ok(RestoreOptions {
