@@ -76,27 +76,18 @@ impl Client {
         }
     }
 
-    /// Like [`try_read_modify_write`](Self::try_read_modify_write), for a `merge` that cannot fail and is
-    /// called only once. In a `mixed` keyspace it is therefore not atomic, even at `linearizable`: a value written
-    /// meanwhile is kept as a sibling. For a counter, use [`try_read_modify_write`](Self::try_read_modify_write).
+    /// Like [`try_read_modify_write`](Self::try_read_modify_write), for a `merge` that cannot fail.
     ///
     /// # Errors
     ///
-    /// As [`get_with`](Self::get_with) and [`put_with`](Self::put_with). In a `strong` keyspace, reason
-    /// `COMPARE_FAILED` after the first conflict; nothing was written. In a `mixed` one, as [`MergeRead::put`].
+    /// As [`try_read_modify_write`](Self::try_read_modify_write).
     pub async fn read_modify_write<V: Into<Bytes>>(
         &self,
         key: impl Into<Bytes>,
         options: WriteOptions,
-        merge: impl FnOnce(&[Entry]) -> V,
+        mut merge: impl FnMut(&[Entry]) -> V,
     ) -> Result<Written, ClientError> {
-        let read = self.read_for_merge(key, options).await?;
-        let value: Bytes = merge(&values_of(&read)).into();
-        if read.is_strong() {
-            read.compare_and_set(value).await?.ok_or_else(conflict)
-        } else {
-            read.put(value).await
-        }
+        self.try_read_modify_write(key, options, move |values| Ok(merge(values))).await
     }
 }
 

@@ -39,15 +39,6 @@ async fn a_merge_sees_all_values_and_puts_with_their_context() {
 }
 
 #[tokio::test]
-async fn a_linearizable_merge_that_runs_once_puts_with_the_context() {
-    let cluster = Cluster::start(1);
-    let count = |values: &[Entry]| values.len().to_string();
-    cluster.client().read_modify_write("k", at("linearizable"), count).await.unwrap();
-    let put = last_put(&cluster);
-    assert_eq!((&put.value[..], put.context.as_deref()), (&b"0"[..], Some(CONTEXT)));
-}
-
-#[tokio::test]
 async fn a_merge_sends_the_permanence_of_its_values_unless_it_has_a_ttl() {
     let cluster = Cluster::start(1);
     for (ttl, sent) in [(None, (Some(0), 0)), (Some(Duration::from_secs(2)), (None, 2_000))] {
@@ -67,10 +58,10 @@ async fn a_linearizable_merge_in_a_mixed_keyspace_runs_again_after_a_conflict() 
         if calls == 1 {
             cluster.faults([Fault::Overwrite("k")]);
         }
-        Ok::<_, ClientError>(calls.to_string())
+        calls.to_string()
     };
     let client = cluster.client_with(|options| options.timeout = Duration::from_secs(30));
-    client.try_read_modify_write("k", at("linearizable"), count).await.unwrap();
+    client.read_modify_write("k", at("linearizable"), count).await.unwrap();
     assert_eq!(client.get("k").await.unwrap().entry.unwrap().value, "2");
 }
 
@@ -85,25 +76,14 @@ async fn concurrent_merges_in_a_strong_keyspace_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_merge_that_runs_once_reports_a_conflict() {
-    let cluster = Cluster::start(1);
-    let client = strong(&cluster);
-    let conflict = |_: &[Entry]| {
-        cluster.faults([Fault::Overwrite("k")]);
-        "mine"
-    };
-    let error = client.read_modify_write("k", at("linearizable"), conflict).await.unwrap_err();
-    assert_eq!((error.reason(), error.effect()), (Some(Reason::CompareFailed), Effect::None));
-}
-
-#[tokio::test]
 async fn conflicts_end_at_the_timeout() {
     let cluster = Cluster::start(1);
     let options = WriteOptions { timeout: Some(Duration::from_secs(1)), ..at("linearizable") };
     cluster.faults(vec![Fault::Overwrite("k"); 1000]);
     let client = strong(&cluster);
     let merged = client.try_read_modify_write("k", options, |_| Ok::<_, ClientError>("mine"));
-    assert_eq!(merged.await.unwrap_err().reason(), Some(Reason::CompareFailed));
+    let error = merged.await.unwrap_err();
+    assert_eq!((error.reason(), error.effect()), (Some(Reason::CompareFailed), Effect::None));
 }
 
 #[tokio::test]
