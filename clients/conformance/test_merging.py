@@ -30,7 +30,7 @@ CASES = {
     "leased and expiring": ([LEASE, {"ttl": 600}], 0),
     "leased with a TTL, and permanent": ([{**LEASE, "ttl": 600}, {}], 1),
 }
-LEVELS = [(MIXED, None), (MIXED, "linearizable"), (MIXED, LADDER), (MIXED, "eventual:one"), (STRONG, None)]
+LEVELS = [(MIXED, None), (MIXED, "eventual:quorum"), (MIXED, LADDER), (MIXED, "eventual:one"), (STRONG, None)]
 
 
 @pytest.fixture(scope="module")
@@ -148,7 +148,7 @@ def test_a_value_that_expires_during_a_merge_stays_gone(spaces, drivers, tmp_pat
 
         merged = merge_around(driver, tmp_path / driver.name, await_expiry, keyspace, key=key, level=level)
         # An atomic merge starts again, without values.
-        assert merged == "new" or (keyspace, level) not in [(STRONG, None), (MIXED, "linearizable")], driver
+        assert merged == "new" or level is not None, driver
         eventually(lambda: values_of(client, key), {"new": None} if merged == "new" else {})
 
     concurrently(merge, drivers)
@@ -172,7 +172,8 @@ def test_only_a_linearizable_merge_includes_a_concurrent_write(spaces, drivers, 
         for level, expected in [
             ("linearizable", [[*old, "new", "other"]]),
             (LADDER, [[*old, "new"], ["other"]]),
-            (None, [[*old, "new"], ["other"]]),
+            (None, [[*old, "new", "other"]]),
+            ("eventual:quorum", [[*old, "new"], ["other"]]),
         ]:
             key = create(client, None, puts)
 
@@ -183,11 +184,11 @@ def test_only_a_linearizable_merge_includes_a_concurrent_write(spaces, drivers, 
             assert sorted(values_of(client, key)) == sorted(map(",".join, expected)), (driver, level)
 
 
-def test_concurrent_linearizable_merges_leave_one_value(spaces, drivers):
+def test_concurrent_merges_without_a_level_leave_one_value(spaces, drivers):
     key, items = uuid.uuid4().hex, {it: [f"{it}{number}" for number in range(5)] for it in drivers}
 
     def merge(driver):
-        return [driver("merge", MIXED, key=key, value=item, level="linearizable") for item in items[driver]]
+        return [driver("merge", MIXED, key=key, value=item) for item in items[driver]]
 
     lengths = sorted(value.count(",") for values in concurrently(merge, drivers) for value in values)
     assert lengths == list(range(5 * len(drivers)))

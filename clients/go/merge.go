@@ -24,7 +24,7 @@ import (
 //
 // By default, the result expires with the last of the merged values, and never if one of them is permanent. A new key
 // gets the keyspace's TTL. The result keeps the key's lease, so an eventual level then fails with the reason
-// FIELD_INVALID. The default level is eventual:quorum, or linearizable in a strong keyspace and for a key with a lease.
+// FIELD_INVALID. The default level is the keyspace's: linearizable, or eventual:quorum in an eventual keyspace.
 //
 // Options: Level, TTL.
 func (c *Client) ReadModifyWrite(
@@ -53,7 +53,7 @@ func (c *Client) ReadModifyWrite(
 			write.expiresAtMicros = &expiry
 		}
 		// Only a strong keyspace returns no context.
-		if len(got.Receipt.Context) > 0 && slices.ContainsFunc(set.rungs, isNotLinearizable) {
+		if isEventualRead(read) || len(got.Receipt.Context) > 0 && slices.ContainsFunc(set.rungs, isNotLinearizable) {
 			write.seen = got.Receipt.Context
 			return c.put(ctx, key, value, write)
 		}
@@ -82,6 +82,10 @@ func (c *Client) ReadModifyWrite(
 
 func isNotLinearizable(rung *pb.Rung) bool { return rung.Level != pb.Level_LEVEL_LINEARIZABLE }
 
+func isEventualRead(read *pb.GetResponse) bool {
+	return read.GetReceipt().GetLevel().GetLevel() == pb.Level_LEVEL_EVENTUAL
+}
+
 // hasLeaseEnded reports whether a write had no effect because the key's lease has ended in another range. The key's
 // value is then about to be removed.
 func hasLeaseEnded(err error) bool {
@@ -89,24 +93,14 @@ func hasLeaseEnded(err error) bool {
 	return errors.As(err, &failure) && failure.Reason == "LEASE_NOT_FOUND" && failure.Effect == EffectNone
 }
 
-// readToMerge reads a key at the level of a write. If that has no level, it sets the default for the key.
+// readToMerge reads a key at the level of a write. Without one, it uses the keyspace's default, even in a session.
 func (c *Client) readToMerge(ctx context.Context, key string, write *settings) (*pb.GetResponse, error) {
 	read := &settings{}
-	if len(write.rungs) == 0 {
-		write.rungs = []*pb.Rung{{Level: pb.Level_LEVEL_EVENTUAL, Copies: pb.Copies_COPIES_QUORUM}}
-		response, err := c.readToMerge(ctx, key, write)
-		// With a fence, the second read misses no value that a quorum read returns.
-		read.fence = err == nil && response.Lease != 0
-		if !read.fence && !hasReason(err, "LEVEL_NOT_SERVED") {
-			return response, err
-		}
-		write.rungs = []*pb.Rung{{Level: pb.Level_LEVEL_LINEARIZABLE}}
-	}
 	for _, rung := range write.rungs {
 		read.rungs = append(read.rungs, readRung(rung))
 	}
 	request := &pb.GetRequest{
-		Keyspace: c.keyspace, Key: []byte(key), Consistency: c.consistency(read, true), WithLease: true,
+		Keyspace: c.keyspace, Key: []byte(key), Consistency: c.consistency(read, false), WithLease: true,
 	}
 	return run(ctx, c, request, RequestID{}, services.Get)
 }

@@ -60,7 +60,7 @@ func TestConcurrentMergesLoseNothing(t *testing.T) {
 	}
 }
 
-func TestALinearizableMergeRunsAgainAfterAConflict(t *testing.T) {
+func TestAMergeWithoutALevelRunsAgainAfterAConflict(t *testing.T) {
 	t.Parallel()
 	client, ctx, calls := connect(t), t.Context(), 0
 	_, err := client.ReadModifyWrite(ctx, "merge-atomic", func(values [][]byte) ([]byte, error) {
@@ -69,16 +69,16 @@ func TestALinearizableMergeRunsAgainAfterAConflict(t *testing.T) {
 			must(t, err)
 		}
 		return addLetter('b')(values)
-	}, Level("linearizable"))
+	})
 	must(t, err)
 	got, err := client.Get(ctx, "merge-atomic")
 	must(t, err)
 	equal(t, words(calls, string(got.Value), got.Siblings), "2 ab 0")
 }
 
-func TestAWriteDuringAMergeRemainsAsASibling(t *testing.T) {
+func TestAWriteDuringAnEventualMergeRemainsAsASibling(t *testing.T) {
 	t.Parallel()
-	client, ctx := connect(t), t.Context()
+	client, ctx := connectToNewKeyspace(t, "merge-eventual", "eventual"), t.Context()
 	_, err := client.ReadModifyWrite(ctx, "merge-siblings", func(values [][]byte) ([]byte, error) {
 		equal(t, len(values), 0)
 		_, err := client.ReadModifyWrite(ctx, "merge-siblings", addLetter('a'))

@@ -90,6 +90,7 @@ mod rollouts;
 mod schemas;
 mod secrets;
 mod secure;
+mod siblings;
 mod splits;
 mod sql;
 mod startup;

@@ -1,7 +1,7 @@
 //! A read of all values of a key, and the writes that replace them and keep their lifetime. `merges` repeats the two.
 
 use bytes::Bytes;
-use quorate_types::{Ack, Copies, Effect, Ladder, LeaseId, Level, Reason, Rung};
+use quorate_types::{Ack, Effect, Ladder, LeaseId, Level, Reason, Rung};
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -9,9 +9,6 @@ use crate::operation::Expect;
 use crate::options::{ReadOptions, WriteOptions};
 use crate::response::{CasOutcome, Deleted, Entry, Got, Written};
 use crate::writes::Expiry;
-
-const DEFAULT_LEVEL: Level =
-    Level::Eventual { copies: Copies::Quorum, strict: false, ack: Ack::Disk };
 
 /// The values of a key, read in order to replace them. See [`Client::read_for_merge`].
 ///
@@ -24,13 +21,13 @@ pub struct MergeRead<'a> {
     got: Got,
     /// The lease of the value that the log wrote.
     lease: Option<LeaseId>,
-    /// The caller's options, with the level of the read if they had none.
+    /// The caller's options.
     options: WriteOptions,
 }
 
 impl Client {
-    /// Reads a key at the level of the write that will replace its values. The default is `eventual:quorum`. It is
-    /// `linearizable` in a `strong` keyspace, if the key has a lease, and if `options` has a lease or a fence.
+    /// Reads a key at the level of the write that will replace its values: that of `options`, or else the keyspace's
+    /// default.
     ///
     /// # Errors
     ///
@@ -38,31 +35,12 @@ impl Client {
     pub async fn read_for_merge(
         &self,
         key: impl Into<Bytes>,
-        mut options: WriteOptions,
+        options: WriteOptions,
     ) -> Result<MergeRead<'_>, ClientError> {
-        let (key, mut fence) = (key.into(), options.fence);
-        let mut tries_default = options.ladder.is_none() && options.lease.is_none() && !fence;
-        let level = if tries_default { DEFAULT_LEVEL } else { Level::Linearizable };
-        options.ladder.get_or_insert_with(|| level.into());
-        loop {
-            match self.run_get(key.clone(), &read_options(&options, fence), true).await {
-                Err(error) if tries_default && error.reason() == Some(Reason::LevelNotServed) => {}
-                // With a fence, the second read misses no value that a quorum read returns.
-                Ok(response) if tries_default && response.lease != 0 => fence = true,
-                response => {
-                    let response = response?;
-                    let lease = (response.lease != 0).then_some(LeaseId(response.lease));
-                    return Ok(MergeRead {
-                        client: self,
-                        key,
-                        got: response.into(),
-                        lease,
-                        options,
-                    });
-                }
-            }
-            (options.ladder, tries_default) = (Some(Level::Linearizable.into()), false);
-        }
+        let key = key.into();
+        let response = self.run_get(key.clone(), &read_options(&options), true).await?;
+        let lease = (response.lease != 0).then_some(LeaseId(response.lease));
+        Ok(MergeRead { client: self, key, got: response.into(), lease, options })
     }
 }
 
@@ -131,16 +109,13 @@ impl MergeRead<'_> {
         }
     }
 
-    /// Whether the keyspace is `strong`. The others return a context at every level, even for a missing key.
-    pub(crate) fn is_strong(&self) -> bool {
+    /// Whether the merge is a compare-and-set: the level is `linearizable`, without a weaker one to fall back to.
+    pub(crate) fn is_atomic(&self) -> bool {
         let receipt = &self.got.receipt;
-        receipt.context.is_empty() && !matches!(receipt.level, Some(Level::Eventual { .. }))
-    }
-
-    /// Whether the level is `linearizable`, without a weaker one to fall back to.
-    pub(crate) fn is_linearizable(&self) -> bool {
         let mut rungs = self.options.ladder.iter().flat_map(Ladder::rungs);
-        rungs.all(|rung| rung.level == Level::Linearizable)
+        // Only a `strong` keyspace returns no context.
+        !matches!(receipt.level, Some(Level::Eventual { .. }))
+            && (receipt.context.is_empty() || rungs.all(|rung| rung.level == Level::Linearizable))
     }
 
     /// The options for another attempt. The refused write has used up the caller's request ID.
@@ -167,13 +142,13 @@ impl MergeRead<'_> {
     }
 }
 
-fn read_options(write: &WriteOptions, fence: bool) -> ReadOptions {
+fn read_options(write: &WriteOptions) -> ReadOptions {
     ReadOptions {
         ladder: write.ladder.as_ref().map(read_ladder),
         at: None,
         token: write.token.clone(),
         best_available: write.best_available,
-        fence,
+        fence: write.fence,
         timeout: write.timeout,
     }
 }

@@ -17,14 +17,13 @@ impl Client {
     /// Reads all values of a key and replaces them with the result of `merge`, at any level or ladder.
     /// `merge` receives no entries if the key does not exist, and several if writes were concurrent.
     ///
-    /// At `linearizable`, and in a `strong` keyspace, the call is atomic. The write is a compare-and-set: after a
+    /// At `linearizable`, the call is atomic. The write is a compare-and-set: after a
     /// conflict, the key is read and `merge` is called again, until the timeout. Each request also has that timeout.
     /// At other levels and with ladders, the write carries the causal context of the read (not that of `options`), so
     /// a value written meanwhile is kept as a sibling for the next merge.
     ///
-    /// The result keeps the expiry and the lease of the merged values, as [`MergeRead`] describes. The default level
-    /// is `eventual:quorum`. It is `linearizable` in a `strong` keyspace, if the key has a lease, and if `options` has
-    /// a lease or a fence.
+    /// The level defaults to the keyspace's: `linearizable`, or `eventual:quorum` in an `eventual` keyspace. The result
+    /// keeps the expiry and the lease of the merged values, as [`MergeRead`] describes.
     ///
     /// ```no_run
     /// use quorate_client::{Client, WriteOptions};
@@ -60,7 +59,7 @@ impl Client {
         loop {
             let read = self.read_for_merge(key.clone(), options).await?;
             let value: Bytes = merge(&values_of(&read))?.into();
-            if !read.is_strong() && !read.is_linearizable() {
+            if !read.is_atomic() {
                 return Ok(read.put(value).await?);
             }
             if let Some(written) = read.compare_and_set(value).await? {

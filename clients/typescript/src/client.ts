@@ -149,7 +149,7 @@ abstract class Operations {
 
   /** Reads a key. The result has no value if the key does not exist. */
   async get(key: Data, options: GetOptions = {}): Promise<Got> {
-    return new Got(await this.#read(key, options));
+    return new Got(await this.#read(key, { ...options, level: options.level ?? this.levelOfReads }));
   }
 
   /** Writes a key. */
@@ -240,14 +240,13 @@ abstract class Operations {
    *
    * Without a TTL or a lease in the options, the result expires with the last of the merged values, and never if one of
    * them is permanent. A new key gets the keyspace's TTL. The result keeps the key's lease, so an eventual level then
-   * fails with the reason `FIELD_INVALID`. The level defaults to `eventual:quorum`, or to `linearizable` in a strong
-   * keyspace, with a lease and with a fence.
+   * fails with the reason `FIELD_INVALID`. The level defaults to the keyspace's, even in a session.
    */
   async readModifyWrite(key: Data, merge: Merge, options: ReadModifyWriteOptions = {}): Promise<Written> {
-    const { signal, timeout = this.link.settings.timeout } = options;
+    const { signal, fence, timeout = this.link.settings.timeout } = options;
     const name = data(key, "key");
     const store: Store = {
-      read: (level, timeout, fence) => this.#read(name, { level, timeout, fence, signal }, true),
+      read: (level, timeout) => this.#read(name, { level, timeout, fence, signal }, true),
       put: this.#put.bind(this, name),
       compareAndSet: this.#compareAndSet.bind(this, name),
     };
@@ -353,7 +352,7 @@ abstract class Operations {
       key: data(key, "key"),
       atRevision: options.at,
       withLease,
-      consistency: this.consistency(options.level ?? this.levelOfReads, options),
+      consistency: this.consistency(options.level, options),
     };
     return this.run(Kv.method.get, request, options);
   }

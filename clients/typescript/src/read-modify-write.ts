@@ -21,7 +21,7 @@ export type ReadModifyWriteOptions = Omit<PutOptions, "context" | "keepTtl" | "r
 
 /** The requests that the algorithm needs. `expiresAt` is in microseconds since the epoch; 0: never. */
 export interface Store {
-  read(level: string, timeout: number, fence: boolean | undefined): Promise<GetResponse>;
+  read(level: string | undefined, timeout: number): Promise<GetResponse>;
   put(value: Data, options: PutOptions, expiresAt: bigint | undefined): Promise<Written>;
   compareAndSet(value: Data, options: CompareAndSetOptions, expiresAt: bigint | undefined): Promise<Swapped>;
 }
@@ -32,26 +32,19 @@ export async function readModifyWrite(
   merge: Merge,
   options: ReadModifyWriteOptions & { timeout: number },
 ): Promise<Written> {
-  const { timeout, signal, fence, lease } = options;
+  const { level, timeout, signal, fence, lease } = options;
   const ttlMs = Number(ttlMillis(options)) || undefined;
   const deadline = performance.now() + checkTimeout(timeout);
   const left = () => Math.max(1, Math.min(timeout, deadline - performance.now()));
-  let level = options.level ?? (lease !== undefined || fence ? "linearizable" : undefined);
   for (let conflicts = 0; ; conflicts++) {
     const startedAt = performance.now();
-    let response: GetResponse;
-    if (level === undefined) ({ response, level } = await readAtDefaultLevel(store, left));
-    else response = await store.read(level.replace(WRITE_SUFFIXES, ""), left(), fence);
+    const response = await store.read(level?.replace(WRITE_SUFFIXES, ""), left());
     const got = new Got(response);
     const value = await merge(got.values);
     if (performance.now() >= deadline) throw notWritten("TIMED_OUT", `the read and merge took over ${timeout} ms`);
     const expiresAt = ttlMs || lease !== undefined ? undefined : lastExpiry(response);
     const write = { level, ttlMs, lease: lease ?? response.lease, fence, signal, timeout: left() };
-    // Only a strong keyspace returns no context.
-    const { context } = got.receipt;
-    if (context.length > 0 && parseLadder(level).some((rung) => rung.level !== Level.LINEARIZABLE)) {
-      return store.put(value, { ...write, context }, expiresAt);
-    }
+    if (!isAtomic(response, level)) return store.put(value, { ...write, context: got.receipt.context }, expiresAt);
 
     const expected = response.found ? { revision: got.revision } : { absent: true as const };
     const swapping = store.compareAndSet(value, { ...write, ...expected }, expiresAt);
@@ -70,14 +63,12 @@ export async function readModifyWrite(
   }
 }
 
-/** Reads at `eventual:quorum`, or at `linearizable` in a strong keyspace and for a key with a lease. */
-async function readAtDefaultLevel(store: Store, left: () => number): Promise<{ response: GetResponse; level: string }> {
-  const response = await store.read("eventual:quorum", left(), false).catch((error: QuorateError) => {
-    if (error.reason !== "LEVEL_NOT_SERVED") throw error;
-  });
-  if (response?.lease === 0n) return { response, level: "eventual:quorum" };
-  // With a fence, the second read misses no value that a quorum read returns.
-  return { response: await store.read("linearizable", left(), response !== undefined), level: "linearizable" };
+/** Whether the merge is a compare-and-set: the level is `linearizable`, without a weaker one to fall back to. */
+function isAtomic({ receipt }: GetResponse, level: string | undefined): boolean {
+  if (receipt?.level?.level === Level.EVENTUAL) return false;
+  // Only a strong keyspace returns no context.
+  if (level === undefined || !receipt?.context.length) return true;
+  return parseLadder(level).every((rung) => rung.level === Level.LINEARIZABLE);
 }
 
 /** When the last value of a read expires; 0 if one is permanent. Undefined if there are no values. */

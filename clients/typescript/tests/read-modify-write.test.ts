@@ -30,7 +30,8 @@ describe("read, merge, write", { skip }, () => {
   });
 
   for (const [keyspace, level, achieved] of [
-    ["default", undefined, "eventual:quorum"],
+    ["default", undefined, "linearizable"],
+    ["default", "eventual:quorum", "eventual:quorum"],
     ["default", LADDER, "linearizable"],
     ["default", "linearizable", "linearizable"],
     ["eventual", undefined, "eventual:quorum"],
@@ -63,6 +64,13 @@ describe("read, merge, write", { skip }, () => {
       assert.equal(await minutesAfter({ ttlMs: 1_200_000 }), 20);
     });
   }
+
+  test("concurrent increments without a level all count, also in a session", async () => {
+    const increment: Merge = (values) => `${Number(union(values)) + 1}`;
+    const stores = [client, client, client.session(), client.session()];
+    await Promise.all(stores.map((store) => store.readModifyWrite("visits", increment)));
+    assert.deepEqual((await client.get("visits")).values, [new TextEncoder().encode("4")]);
+  });
 
   test("a permanent sibling makes the result permanent", async () => {
     const sibling = { context: new Uint8Array(), level: "eventual:quorum" };

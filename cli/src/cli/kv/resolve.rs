@@ -25,6 +25,7 @@ use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
+use crate::cli::output::json::put_write_id;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
@@ -43,10 +44,10 @@ accepted. If two values change a field differently, the conflicts are listed, no
 and the exit code is 4.
 
 A picked value keeps its expiry and its lease. Any other result expires with the last of the values,
-and keeps the lease of any of them. The level is eventual:quorum by default, or linearizable if the
-key has a lease, which an eventual level cannot keep.
+and keeps the lease of any of them. An eventual level cannot keep a lease.
 
-If there is nothing to resolve, the command reports that and exits with 0.")]
+Prints the revision, or the dot at eventual levels. If there is nothing to resolve, the command
+reports that and exits with 0.")]
 pub(in crate::cli) struct ResolveArgs {
     /// Key (used as raw bytes)
     key: OsString,
@@ -249,10 +250,14 @@ async fn write_resolution(
     choice: Choice<'_>,
     level: &LevelArgs,
 ) -> Result<(), CliError> {
-    let (dot, receipt) = match choice {
-        Choice::Picked(sibling) => read.keep(sibling).await.map(|it| (it.dot, it.receipt))?,
-        Choice::Value(value) => read.put(value).await.map(|it| (it.dot, it.receipt))?,
-        Choice::Delete => read.delete().await.map(|it| (it.dot, it.receipt))?,
+    let (revision, dot, receipt) = match choice {
+        Choice::Picked(sibling) => {
+            read.keep(sibling).await.map(|it| (it.revision, it.dot, it.receipt))?
+        }
+        Choice::Value(value) => {
+            read.put(value).await.map(|it| (it.revision, it.dot, it.receipt))?
+        }
+        Choice::Delete => read.delete().await.map(|it| (it.revision, it.dot, it.receipt))?,
     };
     level.save_token(&receipt)?;
     if output.is_json() {
@@ -260,10 +265,14 @@ async fn write_resolution(
         put_bytes(&mut object, "key", key);
         object.insert("resolved".to_owned(), json!(true));
         object.insert("dot".to_owned(), json!(dot));
+        put_write_id(&mut object, revision, &dot);
         output.object(object, &receipt)?;
         return output.flush();
     }
-    output.line(&dot)?;
+    match dot.as_str() {
+        "" => output.line(revision)?,
+        dot => output.line(dot)?,
+    }
     if receipt.siblings > 0 {
         output.notice(&format!(
             "{} more value(s) were written concurrently: resolve again",

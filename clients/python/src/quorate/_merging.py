@@ -15,8 +15,10 @@ def merged_write(
     """
     request: kv.PutRequest | kv.CompareAndSetRequest
     # Only a strong keyspace returns no context.
-    is_strong = not read.receipt.context and read.receipt.level.level == kv.LEVEL_LINEARIZABLE
-    if is_strong or all(rung.level == kv.LEVEL_LINEARIZABLE for rung in consistency.rungs):
+    is_linearizable = not read.receipt.context or all(
+        rung.level == kv.LEVEL_LINEARIZABLE for rung in consistency.rungs
+    )
+    if is_linearizable and read.receipt.level.level != kv.LEVEL_EVENTUAL:
         expected = expect(revision=read.entry.revision) if read.found else expect(absent=True)
         request = kv.CompareAndSetRequest(consistency=consistency, expect=expected)
     else:

@@ -13,7 +13,7 @@ def append(item):
     return lambda values: b"".join(sorted(values)) + item
 
 
-@pytest.mark.parametrize("level", [None, "linearizable@5s > eventual:one", "eventual:all,strict,memory"])
+@pytest.mark.parametrize("level", ["eventual:quorum", "linearizable@5s > eventual:one", "eventual:all,strict,memory"])
 async def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, level):
     key = f"merging/{level}"
 
@@ -31,7 +31,8 @@ async def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, l
 
 
 @pytest.mark.parametrize(
-    ("mode", "level"), [("strong", None), ("strong", "linearizable"), ("mixed", "linearizable")]
+    ("mode", "level"),
+    [("strong", None), ("strong", "linearizable"), ("mixed", None), ("mixed", "linearizable")],
 )
 async def test_a_linearizable_merge_runs_again_after_a_conflict(request, mode, level):
     key, seen, arguments = f"merging/{level}", [], request.getfixturevalue(mode)
@@ -49,6 +50,13 @@ async def test_a_linearizable_merge_runs_again_after_a_conflict(request, mode, l
     assert seen == [[], [b"1"], [b"2"]]
     assert (got.text, got.revision) == ("2!", written.revision)
     assert got.expires_at.timestamp() - time.time() == pytest.approx(600, abs=60)
+
+
+async def test_a_merge_in_a_session_has_the_level_of_the_keyspace(mixed, eventual):
+    for arguments, level in [(mixed, "linearizable"), (eventual, "eventual:quorum")]:
+        async with quorate.aio.connect(**arguments, timeout=30) as client:
+            written = await client.session().read_modify_write("merging/session", append(b"a"))
+            assert written.receipt.level == level
 
 
 async def test_a_merge_keeps_the_lease_or_is_refused(mixed):

@@ -32,7 +32,7 @@ fn strong(cluster: &Cluster) -> Client {
 #[tokio::test]
 async fn a_merge_sees_all_values_and_puts_with_their_context() {
     let cluster = Cluster::start(1);
-    cluster.client().read_modify_write("k", WriteOptions::default(), joined).await.unwrap();
+    cluster.client().read_modify_write("k", at("eventual:quorum"), joined).await.unwrap();
     let put = last_put(&cluster);
     assert_eq!((&put.value[..], put.context.as_deref()), (&b"one+two"[..], Some(CONTEXT)));
     assert_eq!(put.consistency.unwrap().rungs[0].copies(), v1::Copies::Quorum);
@@ -42,7 +42,7 @@ async fn a_merge_sees_all_values_and_puts_with_their_context() {
 async fn a_merge_sends_the_permanence_of_its_values_unless_it_has_a_ttl() {
     let cluster = Cluster::start(1);
     for (ttl, sent) in [(None, (Some(0), 0)), (Some(Duration::from_secs(2)), (None, 2_000))] {
-        let options = WriteOptions { ttl, ..WriteOptions::default() };
+        let options = WriteOptions { ttl, ..at("eventual:quorum") };
         cluster.client().read_modify_write("k", options, joined).await.unwrap();
         let put = last_put(&cluster);
         assert_eq!((put.expires_at, put.ttl_ms), sent);
@@ -66,13 +66,15 @@ async fn a_linearizable_merge_in_a_mixed_keyspace_runs_again_after_a_conflict() 
 }
 
 #[tokio::test]
-async fn concurrent_merges_in_a_strong_keyspace_lose_nothing() {
-    let cluster = Cluster::start(1);
-    let client = strong(&cluster);
-    let append = |values: &[Entry]| Ok::<_, ClientError>([joined(values), vec![b'x']].concat());
-    let merges = (0..8).map(|_| client.try_read_modify_write("k", WriteOptions::default(), append));
-    futures::future::try_join_all(merges).await.unwrap();
-    assert_eq!(client.get("k").await.unwrap().entry.unwrap().value, "xxxxxxxx");
+async fn concurrent_merges_without_a_level_lose_nothing() {
+    for keyspace in ["default", STRONG_KEYSPACE] {
+        let cluster = Cluster::start(1);
+        let client = strong(&cluster).keyspace(keyspace).unwrap();
+        let append = |values: &[Entry]| [joined(values), vec![b'x']].concat();
+        let merges = (0..8).map(|_| client.read_modify_write("k", WriteOptions::default(), append));
+        futures::future::try_join_all(merges).await.unwrap();
+        assert_eq!(client.get("k").await.unwrap().entry.unwrap().value, "xxxxxxxx", "{keyspace}");
+    }
 }
 
 #[tokio::test]

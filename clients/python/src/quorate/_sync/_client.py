@@ -47,7 +47,6 @@ from ._watch import Watch
 
 # The token of a new session that has not seen anything yet.
 NEW_SESSION_TOKEN = b"\0"
-MERGE_LEVEL_DEFAULT = "eventual:quorum"
 
 
 def connect(
@@ -440,9 +439,8 @@ class Operations:
         `COMPARE_FAILED`. At other levels and with ladders, a value written in the meantime is kept as a
         sibling for the next merge, and the read and the write each have the timeout.
 
-        level: the level or ladder of both the read and the write. Defaults to `eventual:quorum`, or to
-            `linearizable` in a strong keyspace and for a key with a lease. The result keeps that lease, so an
-            eventual level fails with the reason `FIELD_INVALID`.
+        level: the level or ladder of both the read and the write. Defaults to the keyspace's, even in a
+            session. The result keeps the key's lease, so an eventual level then fails with `FIELD_INVALID`.
         ttl: the time to live in seconds. By default, the result expires with the last of the merged values,
             and never if one of them is permanent. A new key gets the keyspace's TTL.
         """
@@ -450,7 +448,7 @@ class Operations:
         left = self._link.options.timeout if timeout is None else timeout
         until = time.monotonic() + left
         while True:
-            read, level = self._read_for_merge(name, level, left)
+            read = self._read_for_merge(name, level, left)
             value = data(merge(list(responses.got(name, read).values)))
             write = merged_write(read, self._consistency(level), ttl)
             write.keyspace, write.key, write.value = self._keyspace, name, value
@@ -472,27 +470,8 @@ class Operations:
                 raise ServerError(message, code="FAILED_PRECONDITION", reason="COMPARE_FAILED")
             _io.pause(delay)
 
-    def _read_for_merge(
-        self, key: bytes, level: str | None, timeout: float
-    ) -> tuple[kv.GetResponse, str]:
-        """Returns the key's values and the level of the write, which by default depends on the key."""
-        if level:
-            return self._read_for_write(key, level, timeout), level
-        try:
-            read = self._read_for_write(key, MERGE_LEVEL_DEFAULT, timeout)
-            if not read.lease:
-                return read, MERGE_LEVEL_DEFAULT
-            fence = True  # The second read must miss no value that a quorum read returns.
-        except ServerError as error:
-            if error.reason != "LEVEL_NOT_SERVED":
-                raise
-            fence = False
-        return self._read_for_write(key, "linearizable", timeout, fence), "linearizable"
-
-    def _read_for_write(
-        self, key: bytes, level: str, timeout: float, fence: bool = False
-    ) -> kv.GetResponse:
-        consistency = self._consistency(level, fence)
+    def _read_for_merge(self, key: bytes, level: str | None, timeout: float) -> kv.GetResponse:
+        consistency = self._consistency(level)
         request = kv.GetRequest(keyspace=self._keyspace, key=key, consistency=consistency, with_lease=True)
         for rung in request.consistency.rungs:
             drop_write_settings(rung)
