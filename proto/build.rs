@@ -62,8 +62,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".quorate.internal.v1.Command.operation.load")
         .boxed(".quorate.internal.v1.Command.operation.update")
         .boxed(".quorate.internal.v1.WriteProposal.command")
-        .boxed(".quorate.internal.v1.Fetched.earlier_attempt")
-        .boxed(".quorate.internal.v1.WriteAttempt.search")
         .boxed(".quorate.internal.v1.Command.checked")
         .compile_fds(descriptors)?;
     Ok(())

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_proto::internal::{Command, EventualRequest, EventualResponse, LadderOutcome};
 use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
-use quorate_types::causal::{Dots, ExpiryRule, KeyState};
+use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{
     ConflictPolicy, Copies, ExpiryClock, KeyInterval, NodeId, RangeId, RequestId, Revision, Task,
     Timestamp,
@@ -131,19 +131,8 @@ pub struct RangePlacement {
     pub change: QuorumChange,
     /// What happens to concurrent values.
     pub policy: ConflictPolicy,
-    /// Which values of a key are removed together when they expire.
-    pub expiry_rule: ExpiryRule,
     /// Whether the range has a Raft log that absorbs eventual writes (mode `mixed`).
     pub has_log: bool,
-    /// Whether all replicas of that log can absorb the dots above a gap in a clock.
-    pub absorbs_above_gaps: bool,
-    /// Whether all nodes support ladder attempts, replicated request IDs and deltas with a basis (cluster version 10).
-    pub supports_one_copy: bool,
-    /// Whether all nodes support tags in values, overlay marks and shared reads (cluster version 11).
-    pub supports_log_first: bool,
-    /// Whether all nodes make a level of half of the primaries overlap the log's majorities, and heed a report of
-    /// dropped attempts.
-    pub supports_version_12: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.
@@ -204,7 +193,6 @@ impl RangePlacement {
     /// Whether the log may serve eventual puts, deletes and gets alone. Its voters must be the primaries.
     pub(crate) fn is_log_first(&self) -> bool {
         self.has_log
-            && self.supports_log_first
             && !self.policy.is_typed()
             && !self.change.is_pending
             && !self.is_ending()
@@ -224,10 +212,7 @@ impl RangePlacement {
     /// Whether a level overlaps the same levels as a majority in the log does, and maybe more. Of two primaries, `one`
     /// overlaps a majority without asking the log.
     pub(crate) fn is_log_majority(&self, copies: Copies) -> bool {
-        let primaries = self.holders.primaries.len();
-        primaries > 2
-            && (primaries % 2 == 1 || self.supports_version_12)
-            && self.overlaps_log(copies)
+        self.holders.primaries.len() > 2 && self.overlaps_log(copies)
     }
 
     /// Whether the range is about to be split or merged.

@@ -12,7 +12,6 @@
 //! | `host` | `Host` | the node's identity, settings and dependencies |
 //! | `transport` | `Transport` | requests of any size to other nodes |
 //! | `retries` | `Retries` | makes the attempts of a write act as one |
-//! | `legacy` | `LegacyAttempts` | removes duplicates in cluster version 10; skip it |
 //! | `registry` | `Replicas` | opens and removes replicas, and passes their state on after a split or merge |
 //! | `mixed` | `RaftLogs`, `Fences`, `Absorber` | connects a range to its Raft log |
 //! | `coordinator` | `Reader`, `Replicator`, `Batches`, `Writer` | serves reads and writes |
@@ -30,7 +29,6 @@ mod coordinator;
 mod dependencies;
 mod error;
 mod host;
-mod legacy;
 mod mixed;
 mod node;
 mod options;

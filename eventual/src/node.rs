@@ -29,14 +29,12 @@ use crate::coordinator::write::replicator::Replicator;
 use crate::dependencies::EventualDependencies;
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::legacy::held_hints::HeldHints;
-use crate::legacy::{LegacyAttempts, RetryQueue};
 use crate::mixed::absorb::Absorber;
 use crate::mixed::fence::Fences;
 use crate::mixed::{RaftLogs, absorb};
 use crate::options::EventualOptions;
 use crate::registry::{Replicas, copying};
-use crate::retries::Retries;
+use crate::retries::{Retries, untagged_retries};
 use crate::succession::Succession;
 use crate::transport::Transport;
 use crate::{anti_entropy, succession};
@@ -71,14 +69,12 @@ struct Components {
 
 impl Components {
     /// Connects the components.
-    fn connect(host: Host) -> Result<(Components, RetryQueue), EventualError> {
+    fn connect(host: Host) -> Result<Components, EventualError> {
         let host = Arc::new(host);
         let transport = Arc::new(Transport::new(host.clone()));
-        let held_hints = Arc::new(HeldHints::default());
         let attempts =
             Arc::new(Attempts::open(&host.log, host.committed_state.clone(), host.options.memory)?);
-        let (legacy, legacy_retries) = LegacyAttempts::open(host.clone(), held_hints.clone())?;
-        let retries = Arc::new(Retries::new(host.clone(), attempts.clone(), legacy));
+        let retries = Arc::new(Retries::new(host.clone(), attempts.clone()));
         let replicas = Arc::new(Replicas::new(host.clone(), attempts.clone()));
         let logs = Arc::new(RaftLogs::new(host.clone(), transport.clone(), attempts));
         let stats = Arc::new(ReplicationStats::default());
@@ -89,7 +85,6 @@ impl Components {
         let reader = Arc::new(Reader::new(
             host.clone(),
             transport.clone(),
-            held_hints.clone(),
             retries.clone(),
             replicas.clone(),
             logs.clone(),
@@ -98,7 +93,6 @@ impl Components {
         let replicator = Arc::new(Replicator::new(host.clone(), transport.clone(), stats.clone()));
         let writer = Arc::new(Writer::new(
             host.clone(),
-            held_hints.clone(),
             retries.clone(),
             replicas.clone(),
             logs.clone(),
@@ -108,7 +102,6 @@ impl Components {
         let handoff = Arc::new(HintedHandoff::new(
             host.clone(),
             transport.clone(),
-            held_hints.clone(),
             replicas.clone(),
             stats.clone(),
             backlog.clone(),
@@ -135,7 +128,7 @@ impl Components {
             repairer.clone(),
             closer.clone(),
         ));
-        let parts = Components {
+        Ok(Components {
             host,
             transport,
             retries,
@@ -152,8 +145,7 @@ impl Components {
             closer,
             succession,
             tasks: Mutex::default(),
-        };
-        Ok((parts, legacy_retries))
+        })
     }
 }
 
@@ -202,21 +194,21 @@ impl EventualNode {
         options: EventualOptions,
     ) -> Result<EventualNode, EventualError> {
         let host = Host::open(node, dependencies, options).await?;
-        let (parts, legacy_retries) = Components::connect(host)?;
+        untagged_retries::remove(&host.log).await?;
+        let parts = Components::connect(host)?;
         parts.replicas.open_stored_replicas()?;
         let node = EventualNode { parts: Arc::new(parts) };
-        node.start_tasks(legacy_retries);
+        node.start_tasks();
         Ok(node)
     }
 
-    fn start_tasks(&self, legacy_retries: RetryQueue) {
+    fn start_tasks(&self) {
         let parts = &self.parts;
         let mut tasks = parts.tasks.lock();
         tasks.push(maintenance::start(self));
         tasks.push(succession::start(&parts.succession));
         tasks.push(copying::start(&parts.replicas));
         tasks.push(absorb::start(&parts.absorber));
-        tasks.push(legacy_retries.start(&parts.host, &parts.writer));
         if parts.host.options.hinted_handoff {
             tasks.push(hinted_handoff::start(&parts.handoff));
         }

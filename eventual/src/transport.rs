@@ -1,8 +1,7 @@
 //! Requests and responses that exceed one message between nodes travel in chunks.
 //!
 //! Joins never fail, so concurrent writes can make the state of one key larger than any message.
-//! Reads, repair and fences still have to move it. A node of an earlier release refuses chunks, as
-//! it would refuse the whole message.
+//! Reads, repair and fences still have to move it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

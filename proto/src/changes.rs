@@ -24,7 +24,7 @@ pub fn to_wire(update: Update) -> v1::Change {
                 .map(|(name, update)| Field { name, change: Some(to_wire(update)) });
             Change::Fields(Fields { fields: fields.collect() })
         }
-        Update::Linked(_) | Update::Assigned(_) => return v1::Change { change: None },
+        Update::Assigned(_) => return v1::Change { change: None },
     };
     v1::Change { change: Some(change) }
 }

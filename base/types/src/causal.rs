@@ -58,7 +58,7 @@ pub use context::{Binding, CONTEXT_MAX_BYTES, Context, ContextError, ContextSour
 pub use delta::Delta;
 pub use dots::Dots;
 pub use encoding::DecodeError;
-pub use evaluate::{EvaluateError, Field, KeyReading, Reading, VisibleValue, evaluate};
+pub use evaluate::{EvaluateError, Field, Reading, VisibleValue, evaluate};
 pub use expiry::{ExpiryRule, Lifetime};
 pub use intervals::Intervals;
 pub use join::{JoinOutcome, accept, join_key, join_range, settle};

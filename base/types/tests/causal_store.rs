@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use bytes::Bytes;
-use quorate_types::causal::{Binding, Context, ContextError, Delta, Dots, Intervals, RangeStore};
-use quorate_types::{Actor, Author, Dot, Timestamp};
+use quorate_types::causal::{
+    Binding, Context, ContextError, ContextSource, Delta, Dots, Intervals, RangeStore,
+};
+use quorate_types::{Actor, Author, Dot, RangeId, Timestamp};
 
 /// A disk ID with the longest possible encoding.
 const DISK: u64 = u64::MAX - 100;
@@ -56,6 +58,7 @@ fn overhead_bytes(store: &RangeStore, key_name: &Bytes) -> usize {
 }
 
 const BINDING: Binding<'_> = Binding { cluster: b"cluster", keyspace: b"keyspace", key: b"hot" };
+const SOURCE: ContextSource = ContextSource { range: RangeId(1), shown: None };
 
 /// Three writers, two live primaries, and a delayed delta for the second primary.
 struct HotKeyWorkload {
@@ -122,7 +125,7 @@ fn a_hot_key_stays_small_while_a_primary_is_away() {
     for primary in &range.primaries {
         let (record, context) = (
             overhead_bytes(primary, &hot),
-            Context::seal(primary.state(&hot).context(), &BINDING).0.len(),
+            Context::seal(primary.state(&hot).context(), &BINDING, SOURCE).0.len(),
         );
         println!("{record} bytes of metadata, {context} bytes of context");
         assert_eq!(primary.record(&hot).live().len(), 1);
@@ -303,7 +306,7 @@ fn mismatched_or_corrupt_contexts_are_rejected() {
     let mut a = store(1);
     let _ = write(&mut a, &key("hot"), Some("value"));
     let seen = a.state(b"hot").context().clone();
-    let context = Context::seal(&seen, &BINDING);
+    let context = Context::seal(&seen, &BINDING, SOURCE);
     let other = |binding| context.open(&binding);
     assert_eq!(context.open(&BINDING), Ok(seen));
     let cluster: &[u8] = b"another";

@@ -26,7 +26,6 @@ use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::legacy::held_hints::HeldHints;
 use crate::registry::Replicas;
 use crate::replica::log_entry::Step;
 use crate::replica::{Replica, SyncHandle};
@@ -82,7 +81,6 @@ pub(crate) fn start(handoff: &Arc<HintedHandoff>) -> AbortHandle {
 pub(crate) struct HintedHandoff {
     pub(super) host: Arc<Host>,
     pub(super) transport: Arc<Transport>,
-    held_hints: Arc<HeldHints>,
     pub(super) replicas: Arc<Replicas>,
     replication_stats: Arc<ReplicationStats>,
     backlog: Arc<Backlog>,
@@ -94,7 +92,6 @@ impl HintedHandoff {
     pub(crate) fn new(
         host: Arc<Host>,
         transport: Arc<Transport>,
-        held_hints: Arc<HeldHints>,
         replicas: Arc<Replicas>,
         replication_stats: Arc<ReplicationStats>,
         backlog: Arc<Backlog>,
@@ -102,7 +99,6 @@ impl HintedHandoff {
         HintedHandoff {
             host,
             transport,
-            held_hints,
             replicas,
             replication_stats,
             backlog,
@@ -145,7 +141,6 @@ impl HintedHandoff {
     fn next_batch(&self, replica: &Replica, node: NodeId) -> Vec<Dot> {
         let mut dots =
             replica.with_hints(|hints| hints.missing_on(node, Batch::Hints.size(BATCH_HINTS_MAX)));
-        self.held_hints.retain_released(&mut dots);
         replica.retain_deliverable(&mut dots);
         dots
     }

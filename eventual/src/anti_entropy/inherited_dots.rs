@@ -36,9 +36,8 @@ impl DotCloser {
         let request = StartsAsked { merge: 0, wants_dots: true };
         let mut dots = Dots::new();
         for _ in 0..ROUNDS {
-            for (node, report) in self.query_incarnations(&replica, &placement, request).await? {
-                let too_old = || EventualError::Peer(format!("{node} runs an earlier version"));
-                dots.union(&Dots::from_bytes(&report.dots.ok_or_else(too_old)?)?);
+            for (_, report) in self.query_incarnations(&replica, &placement, request).await? {
+                dots.union(&Dots::from_bytes(&report.dots.unwrap_or_default())?);
             }
         }
         self.inherited_dots.lock().insert(range, dots);

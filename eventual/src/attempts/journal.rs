@@ -12,7 +12,7 @@ use quorate_types::causal::{Actor, Dot, WriteTag};
 use super::table::KnownAttempt;
 use crate::error::EventualError;
 
-/// The log group of the journal. Written from cluster version 11 on.
+/// The log group of the journal.
 const GROUP: u64 = 1 << 63 | 4;
 /// The term of all entries. The group is not replicated.
 const TERM: u64 = 1;

@@ -138,18 +138,15 @@ impl Attempts {
         }
     }
 
-    /// Saves new attempts if `may_save`, and forgets old ones if all nodes are reachable. `may_shrink`: all nodes heed a
-    /// report of dropped attempts. Call it periodically.
-    pub(crate) fn maintain(&self, may_save: bool, are_all_reachable: bool, may_shrink: bool) {
+    /// Saves new attempts if `may_save`, and forgets old ones if all nodes are reachable. Call it periodically.
+    pub(crate) fn maintain(&self, may_save: bool, are_all_reachable: bool) {
         self.read_logs();
         let mut table = self.table.lock();
         if are_all_reachable {
             table.expire();
+            table.shrink();
         } else {
             table.outage_at = Some(tokio::time::Instant::now());
-        }
-        if may_shrink && are_all_reachable {
-            table.shrink();
         }
         let (unsaved, obsolete) = (std::mem::take(&mut table.unsaved), table.obsolete_index());
         drop(table);

@@ -202,7 +202,6 @@ impl Absorber {
     fn dots_to_commit(&self, range: RangeId, clock: &Dots) -> Dots {
         let mut dots = clock.gapless();
         if dots != *clock
-            && self.host.placement(range).is_ok_and(|it| it.absorbs_above_gaps)
             && let Some((committed, _)) = self.host.committed_state.taken_in(range)
         {
             let missing = clock.without(&committed);

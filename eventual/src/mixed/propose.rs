@@ -2,7 +2,7 @@
 //! committed.
 //!
 //! Not here: the log, which is reached through `dependencies::CommittedState`, fences (`fence`), and ladders
-//! from cluster version 10 on (`coordinator::write::proposal`).
+//! (`coordinator::write::proposal`).
 
 use std::time::Duration;
 

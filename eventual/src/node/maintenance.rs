@@ -12,7 +12,7 @@ use crate::host::Host;
 use crate::node::{Components, EventualNode};
 use crate::replica::Replica;
 use bytes::Bytes;
-use quorate_types::causal::KeyState;
+use quorate_types::causal::{ExpiryRule, KeyState};
 
 /// Pause between maintenance rounds.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(200);
@@ -91,14 +91,11 @@ impl EventualNode {
         let holders = host.placements.any();
         let mut nodes = holders.iter().flat_map(|it| it.holders.members());
         let has_space = host.peers.has_disk_space(false);
-        let may_save = has_space && holders.as_ref().is_some_and(|it| it.supports_log_first);
         let are_all_reachable = nodes.all(|node| host.can_reach(*node));
-        let may_shrink = holders.as_ref().is_some_and(|it| it.supports_version_12);
-        attempts.maintain(may_save, are_all_reachable, may_shrink);
+        attempts.maintain(has_space, are_all_reachable);
         if are_all_reachable {
             retries.expire_results();
         }
-        retries.legacy.expire(are_all_reachable, has_space);
         if !has_space {
             attempts.purge_journal();
         }
@@ -142,7 +139,7 @@ async fn expire(host: &Host, replica: &Replica) -> Result<(), EventualError> {
     let mut clock = host.peers.expiry_clock();
     clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
     for _ in 0..EXPIRE_STEPS_MAX {
-        let rule = placement.expiry_rule;
+        let rule = ExpiryRule::of(placement.policy);
         if !replica.expire_batch(clock.wall(), rule)? && !replica.sweep_expired(clock, rule)? {
             break;
         }

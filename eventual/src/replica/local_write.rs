@@ -107,20 +107,19 @@ impl Replica {
         })
     }
 
-    /// Like `write`, on a stand-in: plans from the key's visible hints, and stores the write as hints that
+    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that
     /// `required_copies` primaries must receive.
     pub(crate) fn write_hints(
         &self,
         key: &Bytes,
         required_copies: u8,
-        is_visible: impl Fn(Dot) -> bool,
         plan_deltas: impl FnOnce(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
     ) -> Result<LocalWrite, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         self.check_not_ended(state)?;
-        let mut hinted_state = self.join_hints(state, key, is_visible)?.unwrap_or_default();
+        let mut hinted_state = self.join_hints(state, key)?.unwrap_or_default();
         let fold_floor = state.fold_floors.of_hints(state.count.last());
         let (deltas, folds) = self.assign_dots(
             state,
@@ -164,9 +163,7 @@ impl Replica {
         let state = &mut *self.state.lock();
         self.check_not_ended(state)?;
         let mut view = match &self.committed_state {
-            _ if basis == PlanBasis::Hints => {
-                self.join_hints(state, key, |_| true)?.unwrap_or_default()
-            }
+            _ if basis == PlanBasis::Hints => self.join_hints(state, key)?.unwrap_or_default(),
             Some(log) if basis == PlanBasis::Dots && !self.row_if_any(state, key)?.is_stored => {
                 let mut view = KeyState::new([], log.context(self.range, key)?);
                 state.in_transit.join_into(key, &mut view);

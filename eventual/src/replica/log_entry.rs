@@ -18,12 +18,10 @@ const CLOSE: u8 = 10;
 const SEED: u8 = 11;
 const TRIM: u8 = 12;
 const INHERIT: u8 = 13;
-/// Written from cluster version 9 on.
 /// A step that exceeds one entry: its length (`u64`), then its first bytes.
 const FIRST_FRAGMENT: u8 = 15;
 /// The next bytes of such a step.
 const FRAGMENT: u8 = 16;
-/// Written from cluster version 9 on.
 const BEGIN_COPY: u8 = 17;
 /// Written by 0.4 only. The identity of the write comes first, and is not needed.
 const ACCEPT_WITH_IDENTITY: u8 = 18;

@@ -132,23 +132,18 @@ impl Replica {
         Ok(self.read_key(&state, key, &Dots::new())?.state)
     }
 
-    /// The join of this stand-in's visible hints for a key; `None` if it has none.
-    pub(crate) fn fetch_hinted(
-        &self,
-        key: &[u8],
-        is_visible: impl Fn(Dot) -> bool,
-    ) -> Result<Option<KeyState>, EventualError> {
-        self.join_hints(&self.state.lock(), key, is_visible)
+    /// The join of this stand-in's hints for a key; `None` if it has none.
+    pub(crate) fn fetch_hinted(&self, key: &[u8]) -> Result<Option<KeyState>, EventualError> {
+        self.join_hints(&self.state.lock(), key)
     }
 
     pub(super) fn join_hints(
         &self,
         state: &State,
         key: &[u8],
-        is_visible: impl Fn(Dot) -> bool,
     ) -> Result<Option<KeyState>, EventualError> {
         let mut deltas = Vec::new();
-        for dot in state.hints.by_key(key).into_iter().filter(|dot| is_visible(*dot)) {
+        for dot in state.hints.by_key(key) {
             let delta = self.hint(dot)?.map(|hint| Delta::decode(&hint.delta));
             deltas.extend(delta.transpose()?);
         }

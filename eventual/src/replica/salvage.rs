@@ -69,7 +69,7 @@ impl SalvagedRange {
         if row.is_stored || !self.0.has_log() {
             known.join(&row.record.state(&state.clock));
         }
-        let hinted = self.0.join_hints(&state, key, |_| true)?;
+        let hinted = self.0.join_hints(&state, key)?;
         if let Some(hinted) = &hinted {
             known.join(hinted);
         }

@@ -1,7 +1,7 @@
 //! A write that its coordinator has planned and stored.
 
 use bytes::Bytes;
-use quorate_proto::internal::{Store, WriteAttempt};
+use quorate_proto::internal::Store;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, WriteError};
 
 use crate::error::EventualError;
@@ -57,7 +57,6 @@ impl AppliedRecord {
             deltas: self.deltas.clone(),
             holders_wanted: u32::from(self.required_copies),
             has_deleted_key: self.removal == Some(Removal::All),
-            is_ladder: self.is_ladder,
             fallback: self.fallback.map_or("", Fallback::as_str).to_owned(),
             ..Store::default()
         }
@@ -81,12 +80,6 @@ pub(crate) struct AppliedWrite {
     pub(crate) dots: Dots,
     /// The key's state after the write.
     pub(crate) state: KeyState,
-    /// Whether it is in a primary's view. Otherwise it is a hint.
-    pub(crate) is_in_view: bool,
     /// Whether an earlier attempt had applied it.
     pub(crate) replayed: bool,
-    /// Whether its deltas were emptied, and only fill the gap of their dots.
-    pub(crate) is_discarded: bool,
-    /// Its entry in the attempt log of cluster version 10.
-    pub(crate) legacy_attempt: Option<Box<WriteAttempt>>,
 }

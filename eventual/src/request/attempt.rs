@@ -7,7 +7,6 @@ use quorate_types::causal::{Dots, WriteTag};
 use quorate_types::{Timestamp, stable_hash};
 
 use super::WriteRequest;
-use crate::dependencies::RangePlacement;
 
 /// What the gateway knows about the other attempts of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,13 +52,6 @@ impl AttemptKind {
     }
 }
 
-/// The tag of a write, given the hash of its context.
-pub(crate) fn hash_write(key: &[u8], identity: WriteIdentity, context: u64) -> WriteTag {
-    let WriteIdentity { client, sequence, digest } = identity;
-    let numbers = [stable_hash(key), client, sequence, digest.into(), context];
-    WriteTag::new(stable_hash(numbers.map(u64::to_be_bytes).as_flattened()))
-}
-
 impl WriteRequest {
     /// Its request ID and digest.
     pub(crate) fn identity(&self) -> Option<WriteIdentity> {
@@ -69,12 +61,10 @@ impl WriteRequest {
 
     /// What identifies the write's attempts. A retry with another context may have seen the first attempt, and would
     /// replace it, so it is a different write.
-    pub(crate) fn tag(&self, placement: &RangePlacement) -> Option<WriteTag> {
-        let identity = self.identity().filter(|_| placement.supports_one_copy)?;
-        if !placement.supports_log_first {
-            return Some(crate::legacy::tag(&self.key, identity));
-        }
-        let context = self.seen.as_ref().map(Dots::to_bytes);
-        Some(hash_write(&self.key, identity, context.map_or(1, |it| stable_hash(&it))))
+    pub(crate) fn tag(&self) -> Option<WriteTag> {
+        let WriteIdentity { client, sequence, digest } = self.identity()?;
+        let context = self.seen.as_ref().map(Dots::to_bytes).map_or(1, |it| stable_hash(&it));
+        let numbers = [stable_hash(&self.key), client, sequence, digest.into(), context];
+        Some(WriteTag::new(stable_hash(numbers.map(u64::to_be_bytes).as_flattened())))
     }
 }

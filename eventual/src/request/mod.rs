@@ -8,7 +8,6 @@ mod session;
 mod write;
 
 pub(crate) use self::applied::{AppliedRecord, AppliedWrite};
-pub(crate) use self::attempt::hash_write;
 pub use self::attempt::{AttemptKind, RetryTimes};
 pub use self::fallback::Fallback;
 pub use self::removal::Removal;

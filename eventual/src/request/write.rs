@@ -80,7 +80,7 @@ pub struct WriteRequest {
 impl WriteRequest {
     /// Whether it is a client's write, and not a copy that a link makes.
     pub(crate) fn is_from_client(&self) -> bool {
-        !matches!(self.update, Update::Linked(_) | Update::Assigned(_))
+        !matches!(self.update, Update::Assigned(_))
     }
 
     /// Whether a coordinator applies it without knowing its earlier attempts, and it may add a value.

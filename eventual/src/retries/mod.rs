@@ -12,6 +12,7 @@
 mod dedup;
 mod late_writes;
 mod search;
+pub(crate) mod untagged_retries;
 
 use std::sync::Arc;
 
@@ -29,23 +30,21 @@ use crate::attempts::{Attempts, KnownAttempt};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::legacy::{self, LegacyAttempts};
 use crate::request::{AppliedRecord, Fallback, WriteRequest};
 
 /// What this node knows about the attempts of recent writes.
 pub(crate) struct Retries {
     host: Arc<Host>,
     pub(crate) attempts: Arc<Attempts>,
-    pub(crate) legacy: LegacyAttempts,
     /// Since when `dedup` has recorded writes.
     started: Instant,
     dedup: Mutex<DedupTable>,
 }
 
 impl Retries {
-    pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>, legacy: LegacyAttempts) -> Retries {
+    pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>) -> Retries {
         let dedup = Mutex::new(DedupTable::new(host.options.memory.bytes(Budget::RetryResults)));
-        Retries { host, attempts, legacy, started: Instant::now(), dedup }
+        Retries { host, attempts, started: Instant::now(), dedup }
     }
 
     /// The memory of the writes that this node has coordinated.
@@ -60,12 +59,9 @@ impl Retries {
 
     /// Records a write that is being replicated.
     pub(crate) fn remember(&self, store: &Store) {
-        let tag = match (store.tag, store.identity) {
-            (0, None) => return,
-            (0, Some(identity)) => legacy::tag(&store.key, identity),
-            (tag, _) => WriteTag::new(tag),
-        };
-        if let Some(Ok(first)) = store.deltas.first().map(Delta::decode) {
+        if store.tag != 0
+            && let Some(Ok(first)) = store.deltas.first().map(Delta::decode)
+        {
             let attempt = KnownAttempt {
                 dot: first.dot,
                 copies: u8::try_from(store.holders_wanted).unwrap_or(u8::MAX),
@@ -73,7 +69,7 @@ impl Retries {
                 has_deleted_key: store.has_deleted_key,
                 is_retry: first.attempt.is_some_and(|it| it.is_retry()),
             };
-            self.attempts.record(&store.key, tag, attempt);
+            self.attempts.record(&store.key, WriteTag::new(store.tag), attempt);
         }
     }
 
@@ -105,7 +101,7 @@ impl Retries {
         // After the ID is in `dedup`: a search either finds it there, or has overtaken the attempt by now.
         let is_overtaken = |tag| self.attempts.is_overtaken(tag, request.attempt.age());
         if !matches!(search, SearchResult::Found(_))
-            && (request.tag(placement).is_some_and(is_overtaken)
+            && (request.tag().is_some_and(is_overtaken)
                 || !request.update.is_repeatable() && !self.remembers_writes_since(first_tried))
         {
             self.end(request, placement, None);

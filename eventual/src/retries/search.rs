@@ -18,7 +18,6 @@ use super::Retries;
 use crate::attempts::{COPIES_MAX, KnownAttempt, RETENTION};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::legacy;
 use crate::request::{AttemptKind, Fallback, WriteRequest};
 
 /// Longest wait for the other nodes, in addition to the round trip to the farthest one.
@@ -76,8 +75,7 @@ impl Retries {
     ) -> Result<SearchResult, EventualError> {
         let is_retry = matches!(request.attempt, AttemptKind::Retry(_));
         let unknown = if is_retry { SearchResult::Unconfirmed } else { SearchResult::First };
-        let (Some(tag), Some((id, first_tried))) = (request.tag(placement), request.request_id)
-        else {
+        let (Some(tag), Some((id, first_tried))) = (request.tag(), request.request_id) else {
             return Ok(unknown);
         };
         if self.has_coordinated(request.range, placement, id) || is_planted(Bug::NewDotOnRetry) {
@@ -103,10 +101,9 @@ impl Retries {
             probe!("retry: all nodes denied an earlier attempt");
             return Ok(SearchResult::Denied);
         }
-        let may_restore = legacy::may_restore_deleted_value(request, placement, &responses);
         let may_be_forgotten = responses.iter().any(|it| it.has_dropped_attempts);
         if let AttemptKind::Retry(times) = request.attempt
-            && (times.age > RETENTION || may_be_forgotten || times.is_clock_ahead || may_restore)
+            && (times.age > RETENTION || may_be_forgotten || times.is_clock_ahead)
         {
             probe!("retry: too old to be recognized");
             return Err(EventualError::RetryUnknown);
@@ -132,8 +129,8 @@ impl Retries {
     }
 
     /// Whether a write that is not marked as a retry is one, as far as this node knows.
-    pub(crate) fn is_known(&self, request: &WriteRequest, placement: &RangePlacement) -> bool {
-        request.tag(placement).is_some_and(|tag| !self.attempts.find(tag).is_empty())
+    pub(crate) fn is_known(&self, request: &WriteRequest) -> bool {
+        request.tag().is_some_and(|tag| !self.attempts.find(tag).is_empty())
     }
 
     /// Sends `fetch` to those of `nodes` that are reachable, and returns the responses that arrive in time.
@@ -176,8 +173,7 @@ impl Retries {
         let Some(write) = fetch.write.filter(|_| fetch.first_tried != 0) else {
             return Fetched::default();
         };
-        let legacy_tag = legacy::tag(&fetch.key, write);
-        let tag = if fetch.tag == 0 { legacy_tag } else { WriteTag::new(fetch.tag) };
+        let tag = WriteTag::new(fetch.tag);
         if fetch.attempt_age_us > 0 {
             self.attempts.record_retry(tag, Duration::from_micros(fetch.attempt_age_us));
         }
@@ -189,10 +185,6 @@ impl Retries {
             && !logs.may_know_request(range, id, earliest);
         let logged = logs.applied_request(range, id, write.digest);
         let mut attempts = self.attempts.find(tag);
-        if tag != legacy_tag {
-            // The cluster version may have changed between the attempts.
-            attempts.extend(self.attempts.find(legacy_tag));
-        }
         attempts.extend(logged.map(|(revision, has_deleted_key)| KnownAttempt {
             copies: COPIES_MAX,
             has_deleted_key,
@@ -202,7 +194,6 @@ impl Retries {
         Fetched {
             has_dropped_attempts: self.attempts.has_dropped_within(age),
             denies_attempt: is_new && remembers && attempts.is_empty(),
-            may_have_forgotten: !remembers || !attempts.is_empty(),
             attempts: attempts.iter().map(to_wire).collect(),
             ..Fetched::default()
         }
@@ -251,7 +242,6 @@ fn found_attempt(responses: &[Fetched]) -> Result<Option<FoundAttempt>, Eventual
             state.join(&KeyState::decode(&fetched.state)?);
         }
         attempts.extend(fetched.attempts.iter().map(from_wire));
-        attempts.extend(legacy::earlier_attempt(fetched, &mut state)?);
     }
     let is_logged = |attempt: &KnownAttempt| attempt.dot.actor == Actor::LOG;
     let is_in_log = attempts.iter().any(is_logged);

@@ -8,7 +8,6 @@ use std::cell::LazyCell;
 use bytes::Bytes;
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::version::CONTEXT_SOURCE_VERSION;
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_raft::machine::live_values;
@@ -188,17 +187,14 @@ impl Causality {
         ContextSource { range, shown: visible.map(|(dot, _)| *dot) }
     }
 
-    /// The context of a key for a client. It records its source once all nodes can decode that.
+    /// The context of a key for a client.
     pub(crate) fn seal_context(
         &self,
         key_ref: &KeyRef<'_>,
         seen: &Dots,
         source: ContextSource,
     ) -> Bytes {
-        let is_supported = self.node.catalog().cluster_version() >= CONTEXT_SOURCE_VERSION;
-        key_ref.with_binding(self.node.cluster(), |binding| {
-            Seen::seal_with_source(seen, binding, is_supported.then_some(source)).0
-        })
+        key_ref.with_binding(self.node.cluster(), |binding| Seen::seal(seen, binding, source).0)
     }
 
     /// The client's view of a committed version of a key.

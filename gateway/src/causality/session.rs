@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::{SessionDots, SessionRequirement};
 use quorate_proto::v1;
 use quorate_raft::Group;
@@ -76,8 +75,6 @@ pub(crate) struct Session {
     pub(crate) best_available: bool,
     /// Whether committed state includes eventual writes, whose dots the log did not assign.
     is_mixed: bool,
-    /// Whether nodes before cluster version 10 may have to decode the token.
-    has_old_readers: bool,
 }
 
 /// The parameters of a read of the eventual store.
@@ -99,7 +96,6 @@ impl Session {
             sealed: Bytes::new(),
             best_available: false,
             is_mixed: false,
-            has_old_readers: true,
         }
     }
 
@@ -128,7 +124,6 @@ impl Session {
             sealed,
             best_available: consistency.best_available,
             is_mixed: false,
-            has_old_readers: true,
         })
     }
 
@@ -223,11 +218,6 @@ impl Session {
         }
     }
 
-    /// The dots of `seen` that a write of `key` lists as replaced.
-    fn replaced_by(&self, key: &[u8], seen: &SeenWrites) -> Dots {
-        if self.has_old_readers { seen.to_dots() } else { seen.keys.replaced_by(key) }
-    }
-
     /// The writes that an eventual write must causally follow.
     pub(crate) fn before_eventual_write(
         &self,
@@ -242,7 +232,7 @@ impl Session {
         let mut replaced = Dots::new();
         // A coordinator can replace only those parts of a typed key that it knows.
         if !seen.is_coarse && !key_ref.keyspace.options.conflict.is_typed() {
-            replaced = self.replaced_by(&key_ref.key, &seen);
+            replaced = seen.keys.replaced_by(&key_ref.key);
             awaited.dots = seen.unattributed().without(&replaced);
         }
         SessionDots { dots: seen.to_dots(), replaced, awaited }
@@ -263,7 +253,7 @@ impl Session {
         let unlisted = if seen.is_widened {
             seen.dots.clone()
         } else {
-            uncommitted(seen.dots.without(&self.replaced_by(key, &seen)))
+            uncommitted(seen.dots.without(&seen.keys.replaced_by(key)))
         };
         let must_wait = seen.is_widened
             || self.unproven.contains_key(&range)
@@ -350,9 +340,6 @@ impl Session {
     fn seal(&self, mut token: SessionToken) -> Bytes {
         token.limit_intervals(if self.is_mixed { MIXED_INTERVALS_MAX } else { 0 });
         token.limit_keys();
-        if self.has_old_readers {
-            token.downgrade();
-        }
         token.encode(self.binding)
     }
 }
@@ -394,7 +381,6 @@ impl Causality {
                     seen.dots = seen.dots.intersection(&inherited);
                 }
             }
-            session.has_old_readers = catalog.cluster_version() < ONE_COPY_VERSION;
             if session.is_mixed {
                 self.shorten_token(token);
             }

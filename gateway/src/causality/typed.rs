@@ -3,29 +3,8 @@
 //! Updates of these types are in `quorate_proto::changes`.
 
 use bytes::Bytes;
-use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::version::UPDATE_TTL_VERSION;
 use quorate_proto::v1::{self, typed_value};
-use quorate_types::KeyspaceOptions;
 use quorate_types::causal::{Field, Reading, VisibleValue};
-
-use crate::request::errors::GatewayError;
-use crate::request::validate;
-
-/// The TTL of an update in microseconds; zero: none.
-pub(crate) fn update_ttl(
-    ttl_ms: u64,
-    options: &KeyspaceOptions,
-    catalog: &CatalogView,
-) -> Result<u64, GatewayError> {
-    // An older node would drop the TTL of a forwarded update.
-    if ttl_ms > 0 && catalog.cluster_version() < UPDATE_TTL_VERSION {
-        let problem = "not all nodes may support a TTL in an update; upgrade them, then run `quorate upgrade \
-                       finish`";
-        return Err(GatewayError::field("ttl_ms", problem));
-    }
-    validate::ttl("ttl_ms", ttl_ms, options)
-}
 
 /// The plain values of a key, the newest first.
 pub fn values(key: &Bytes, reading: &Reading) -> Vec<v1::KeyValue> {

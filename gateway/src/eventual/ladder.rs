@@ -19,7 +19,6 @@ impl EventualPath {
             | Update::Add(_)
             | Update::Remove(_)
             | Update::Fields(_)
-            | Update::Linked(_)
             | Update::Assigned(_) => false,
         };
         let is_replica = write.key_ref.range.replicas.contains(&self.node.node_id());

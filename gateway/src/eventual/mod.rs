@@ -74,7 +74,7 @@ fn seen_by_writer(write: &EventualWrite<'_>, done: &WriteResult) -> SessionSeen 
         ..SessionSeen::default()
     };
     match write.update {
-        Update::Put(_) | Update::Delete | Update::Linked(_) | Update::Assigned(_) => {}
+        Update::Put(_) | Update::Delete | Update::Assigned(_) => {}
         Update::PutLatest(_)
         | Update::Increment(_)
         | Update::Add(_)

@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use quorate_cluster::catalog::version::{HALF_LEVELS_VERSION, LOG_FIRST_VERSION};
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::merges::next_aligning_move;
 use quorate_cluster::moves::NO_NODE;
-use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{Merge, Placements, QuorumChange, RangePlacement};
 use quorate_raft::RaftNode;
@@ -151,12 +149,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 },
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
-                expiry_rule: catalog.expiry_rule(keyspace.options.conflict),
-                supports_one_copy: catalog.cluster_version() >= ONE_COPY_VERSION,
-                supports_log_first: catalog.cluster_version() >= LOG_FIRST_VERSION,
-                supports_version_12: catalog.cluster_version() >= HALF_LEVELS_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
-                absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),
                 successors: range.lineage.successors.clone(),
                 merge: merge_progress(catalog, range),

@@ -470,10 +470,9 @@ impl CommittedState for RaftCommittedState {
             replicas: replicas.collect(),
             ..LadderOutcome::default()
         };
-        if let ApplyOutcome::Updated { replaced, context, newest_replaced, .. } = &applied.outcome {
+        if let ApplyOutcome::Updated { replaced, context, .. } = &applied.outcome {
             let context = context.as_ref().filter(|_| is_typed);
             outcome.context = context.map(|it| it.to_bytes()).unwrap_or_default();
-            outcome.newest_replaced = newest_replaced.0;
             outcome.replaced = replaced.to_bytes();
         }
         if let Some(delta) = first_delta.filter(|_| applied.replayed || may_leave_siblings) {

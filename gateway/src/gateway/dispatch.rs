@@ -2,7 +2,6 @@
 
 use prost::Message;
 use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
-use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Mode, NodeId};
@@ -127,19 +126,10 @@ impl Gateway {
             } else {
                 None
             };
-        let context = self.with_digest(request, context);
+        // A forwarded request brings its own digest.
+        let digest = if context.forwarded.is_none() { digest_of(request) } else { context.digest };
+        let context = Context { digest, ..context };
         self.shared.operations.execute_with_known_ranges(request, context).await
-    }
-
-    /// Adds the digest of a client's request to its context. A forwarded request brings its own.
-    fn with_digest(&self, request: &Request, mut context: Context) -> Context {
-        if context.forwarded.is_none() {
-            let digest = digest_of(request);
-            if digest != 0 && self.node().catalog().cluster_version() >= REQUEST_DIGESTS_VERSION {
-                context.digest = digest;
-            }
-        }
-        context
     }
 
     /// Adds the serving node's region, and its distance from this node, to the receipt.

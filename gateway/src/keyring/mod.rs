@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{CatalogError, KeyspaceView, next_epoch};
-use quorate_cluster::version::ACTIVE_SECRET_KEY_VERSION;
 use quorate_proto::internal::{Catalog, StatusRequest};
 use quorate_proto::v1;
 use quorate_raft::RaftNode;
@@ -79,25 +78,8 @@ impl Keyring {
         self.keys.read().ids()
     }
 
-    fn has_agreement(&self) -> bool {
-        self.node.catalog().cluster_version() >= ACTIVE_SECRET_KEY_VERSION
-    }
-
-    /// Checks that all nodes use the active key.
-    ///
-    /// # Errors
-    ///
-    /// `FIELD_INVALID` until the cluster has finished its upgrade.
-    pub fn check_version(&self) -> Result<(), GatewayError> {
-        if self.has_agreement() {
-            return Ok(());
-        }
-        let problem = "older nodes do not agree on a key; upgrade all nodes, then run `quorate upgrade finish`";
-        Err(GatewayError::field("secrets", problem))
-    }
-
     /// Checks that this node has any key.
-    pub(crate) fn check_has_key(&self) -> Result<(), GatewayError> {
+    pub fn check_has_key(&self) -> Result<(), GatewayError> {
         self.first_key(Code::FailedPrecondition).map(drop)
     }
 
@@ -121,9 +103,6 @@ impl Keyring {
         deadline: Instant,
     ) -> Result<SealingKey, GatewayError> {
         let first = self.first_key(Code::Unavailable)?;
-        if !self.has_agreement() {
-            return Ok(SealingKey(first.into()));
-        }
         if let Some(key) = self.recorded_key(keyspace) {
             return Ok(key);
         }
@@ -251,7 +230,6 @@ impl Keyring {
     async fn agree(&self, deadline: Instant) -> Result<Vec<v1::NodeSecretKeys>, GatewayError> {
         let catalog =
             self.node.confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
-        self.check_version()?;
         let request = StatusRequest { secret_keys: true, ..StatusRequest::default() };
         let mut reports = BTreeMap::from_iter(self.node.reports(&request).await);
         let mut nodes = Vec::new();
@@ -318,10 +296,7 @@ impl Keyring {
     }
 
     /// The keys of all nodes and keyspaces.
-    pub(crate) async fn survey(
-        &self,
-        deadline: Instant,
-    ) -> Result<v1::SecretKeysResponse, GatewayError> {
+    pub async fn survey(&self, deadline: Instant) -> Result<v1::SecretKeysResponse, GatewayError> {
         let nodes = self.agree(deadline).await?;
         let catalog = self.node.catalog();
         let keyspaces = catalog.keyspaces().iter().filter_map(|keyspace| {
@@ -356,11 +331,11 @@ impl Keyring {
     #[boxed_future]
     pub async fn maintain(&self, deadline: Instant) {
         self.node.set_secret_key_alarm(self.problem());
-        let Some(first) = self.loaded().into_iter().next().filter(|_| self.has_agreement()) else {
+        let Some(first) = self.loaded().into_iter().next() else {
             return;
         };
         let catalog = self.node.catalog();
-        // Earlier releases wrote secrets without a record.
+        // Stored secrets can predate the record.
         let unrecorded = catalog.keyspaces().iter().find(|keyspace| {
             has_marks(keyspace)
                 && !keyspace.is_closed()

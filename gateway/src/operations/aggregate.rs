@@ -1,7 +1,6 @@
 //! Aggregate: one page of groups, computed at a scan's levels.
 
 use prost::Message;
-use quorate_cluster::version::QUERIES_VERSION;
 use quorate_proto::internal::{KeySpan, KeySpans};
 use quorate_proto::v1;
 use quorate_types::{Revision, boxed_future};
@@ -34,12 +33,6 @@ impl Operations {
     ) -> Result<v1::AggregateResponse, GatewayError> {
         let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
-        if catalog.cluster_version() < QUERIES_VERSION && context.forwarded.is_none() {
-            return Err(GatewayError::NotImplemented {
-                what: "aggregation".to_owned(),
-                alternative: "run `quorate upgrade finish` to enable it",
-            });
-        }
         let aggregation = &Aggregation::from_request(&request)?;
         let bounds = &bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
         if aggregation.reads_values()

@@ -49,7 +49,7 @@ impl Operations {
         let expiry = fields.validate(&request.key, options, &self.node)?;
         let consistency = request.consistency.as_ref();
         if request.keep_ttl {
-            check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;
+            check_ttl_change("keep_ttl", keyspace, consistency)?;
         }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;

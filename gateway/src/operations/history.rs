@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use quorate_cluster::access::view::AccessView;
-use quorate_cluster::version::HISTORY_PAGES_VERSION;
 use quorate_proto::etcd::mvccpb;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
@@ -46,8 +45,6 @@ impl Operations {
         validate::key("key", &request.key, &keyspace.options)?;
         let (page_token, cluster) = (&request.page_token, self.cluster);
         let fingerprint = Fingerprint::for_keyspace(keyspace).bytes(&request.key).finish();
-        let has_pages =
-            !page_token.is_empty() || catalog.cluster_version() >= HISTORY_PAGES_VERSION;
         let page = HistoryPage {
             through: if page_token.is_empty() {
                 u64::MAX
@@ -55,7 +52,7 @@ impl Operations {
                 PageToken::decode(Kind::History, cluster, fingerprint, page_token)?.at.0
             },
             limit: validate::history_limit(request.limit)?,
-            may_end_early: has_pages && request.limit == 0,
+            may_end_early: request.limit == 0,
         };
         let consistency = request.consistency.as_ref();
         if consistency::is_eventual(keyspace.options.mode, consistency) {
@@ -91,12 +88,8 @@ impl Operations {
                     |entry| history_entry(user_key, &keyspace.options, catalog.access(), entry);
                 let (entries, next) =
                     page.read(&group, &read.key, to_entry).map_err(AttemptError::Rejected)?;
-                let token = next.filter(|_| has_pages).map(|at| PageToken {
-                    fingerprint,
-                    at,
-                    bucket: 0,
-                    key: Bytes::new(),
-                });
+                let token =
+                    next.map(|at| PageToken { fingerprint, at, bucket: 0, key: Bytes::new() });
                 let newest = entries.first().and_then(|entry| entry.version.as_ref());
                 let receipt = self.strong.read_receipt(
                     session,

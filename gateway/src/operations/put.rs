@@ -41,7 +41,7 @@ impl Operations {
         let fields = ExpiryFields { expires_at, ttl_ms, keep_ttl, lease: request.lease };
         let expiry = fields.validate(&request.key, options, &self.node)?;
         if request.keep_ttl {
-            check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;
+            check_ttl_change("keep_ttl", keyspace, consistency)?;
         }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         lease::check(keyspace, request.lease)?;

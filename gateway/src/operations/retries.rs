@@ -106,7 +106,7 @@ impl Operations {
                 Err(error) if retries_left > 0 && has_lost_own_snapshot(request, &error) => {
                     retries_left -= 1
                 }
-                Err(error) if error.may_be_stale_catalog() => {
+                Err(error @ GatewayError::PageTokenOfOtherRequest) => {
                     if !self.router.learn_newer_catalog(epoch, context.deadline).await? {
                         return Err(error);
                     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Revision, boxed_future};
+use quorate_types::{ReadLevel, Revision, boxed_future};
 
 use crate::operations::Operations;
 use crate::request::context::Context;
@@ -69,7 +69,7 @@ impl Operations {
                         .await;
                 }
                 let at = match at {
-                    None if !others.is_empty() && self.scanner.verifies_snapshot(&scan) => {
+                    None if !others.is_empty() && level == ReadLevel::Linearizable => {
                         Some(self.scanner.snapshot_with(&scan, bounds, others).await?)
                     }
                     at => at,
@@ -158,7 +158,7 @@ fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
         .number(u64::from(request.keys_only))
         .number(request.at_revision)
         .levels(request.consistency.as_ref());
-    // Tokens of scans without a delimiter stay valid on nodes of earlier releases.
+    // An empty delimiter is omitted, so that stored tokens stay valid.
     if request.delimiter.is_empty() { fingerprint } else { fingerprint.bytes(&request.delimiter) }
         .finish()
 }

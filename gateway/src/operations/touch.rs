@@ -1,7 +1,6 @@
 //! Touch: gives a key a new TTL. Like a put that keeps the TTL, it needs the key's state, so only the log serves it.
 
-use quorate_cluster::catalog::{CatalogView, KeyspaceView};
-use quorate_cluster::version::TOUCH_VERSION;
+use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1;
 use quorate_types::{Mode, Operation, boxed_future};
 
@@ -28,7 +27,7 @@ impl Operations {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let (options, consistency) = (&keyspace.options, request.consistency.as_ref());
         validate::key("key", &request.key, options)?;
-        check_ttl_change("touch", &catalog, keyspace, consistency)?;
+        check_ttl_change("touch", keyspace, consistency)?;
         let ttl = validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, 0, options)?;
         if ttl == 0 {
             let problem = "specify a TTL; to make a key permanent, put it without one";
@@ -43,7 +42,6 @@ impl Operations {
 /// Checks that a touch, or a write that keeps the TTL, can be served. The error names `field`.
 pub(super) fn check_ttl_change(
     field: &'static str,
-    catalog: &CatalogView,
     keyspace: &KeyspaceView,
     consistency: Option<&v1::Consistency>,
 ) -> Result<(), GatewayError> {
@@ -54,8 +52,6 @@ pub(super) fn check_ttl_change(
         || rungs.any(|it| it.level() == v1::Level::Eventual)
     {
         "requires the level linearizable, in a strong or mixed keyspace; otherwise put the value with a TTL"
-    } else if catalog.cluster_version() < TOUCH_VERSION {
-        "not all nodes may support it; upgrade them, then run `quorate upgrade finish`"
     } else {
         return Ok(());
     };

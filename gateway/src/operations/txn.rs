@@ -16,7 +16,7 @@ impl Operations {
     ///
     /// # Errors
     ///
-    /// `RANGES_SPANNED` if the keys span ranges and not all nodes support that; else see [`GatewayError`]. A
+    /// See [`GatewayError`]. A
     /// failed compare is not an error.
     #[boxed_future]
     pub(crate) async fn txn(

@@ -1,12 +1,10 @@
 //! Update: changes a counter, set or map through the log or the eventual store.
 
-use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_proto::{changes, v1};
 use quorate_types::{Mode, Operation, boxed_future};
 
-use crate::causality::typed;
 use crate::operations::Operations;
-use crate::request::consistency::{self, EventualPlan, WritePlan};
+use crate::request::consistency::{self, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
@@ -31,26 +29,18 @@ impl Operations {
         let consistency = request.consistency.as_ref();
         let mode = keyspace.options.mode;
         let plan = consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency)?;
-        let ttl = typed::update_ttl(request.ttl_ms, &keyspace.options, &catalog)?;
-        let plan = match plan {
-            WritePlan::Eventual(plan) => plan,
-            WritePlan::Strong(budget)
-                if mode == Mode::Mixed && catalog.cluster_version() >= ONE_COPY_VERSION =>
-            {
-                let context = context.within(budget);
-                return self.strong.update(keyspace, &request, ttl, context).await;
+        let ttl = validate::ttl("ttl_ms", request.ttl_ms, &keyspace.options)?;
+        match plan {
+            WritePlan::Eventual(plan) => {
+                self.eventual.update(keyspace, &plan, update, ttl, &request, context).await
             }
-            // Older nodes can only commit the deltas of an eventual write.
             WritePlan::Strong(budget) if mode == Mode::Mixed => {
-                EventualPlan { strong: vec![budget], rungs: Vec::new() }
+                self.strong.update(keyspace, &request, ttl, context.within(budget)).await
             }
-            WritePlan::Strong(_) => {
-                return Err(GatewayError::NotImplemented {
-                    what: "updating a counter, set or map in a strong keyspace".to_owned(),
-                    alternative: "use a keyspace in mixed or eventual mode",
-                });
-            }
-        };
-        self.eventual.update(keyspace, &plan, update, ttl, &request, context).await
+            WritePlan::Strong(_) => Err(GatewayError::NotImplemented {
+                what: "updating a counter, set or map in a strong keyspace".to_owned(),
+                alternative: "use a keyspace in mixed or eventual mode",
+            }),
+        }
     }
 }

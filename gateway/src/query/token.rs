@@ -5,7 +5,6 @@
 //! token of a bounded query is therefore encrypted, with a key from the catalog that all nodes share.
 
 use bytes::Bytes;
-use quorate_cluster::version::PRIVATE_POSITIONS_VERSION;
 use quorate_proto::v1;
 use quorate_types::boxed_future;
 use quorate_types::query::IndexPlace;
@@ -33,10 +32,7 @@ impl Queries {
         let catalog = self.node.catalog();
         let is_bounded =
             !(request.prefix.is_empty() && request.start.is_empty() && request.end.is_empty());
-        if !is_bounded
-            || !catalog.access().is_enabled()
-            || catalog.cluster_version() < PRIVATE_POSITIONS_VERSION
-        {
+        if !is_bounded || !catalog.access().is_enabled() {
             return Ok(token.encode(Kind::Query, self.cluster));
         }
         token.key = self.scanner.encrypt_position(&token.key, deadline).await?;

@@ -7,7 +7,7 @@
 //! session and page tokens, causal contexts, and `first_tried`, which the Rust client sets anew when its
 //! caller retries with a request ID alone. Lease grants and increments do include `first_tried`: forked
 //! processes send them with identical content, yet each must take effect separately.
-//! It also omits `expires_at`, which a retry through a node of an earlier release loses; `ttl_ms` stands for it.
+//! It also omits `expires_at`, as stored digests do.
 //!
 //! Ranges store digests, so the encoding must never change. CRC-32 is enough: the digest detects accidents,
 //! and a client that forges a collision only loses its own write.
@@ -101,7 +101,7 @@ impl Digest {
         self
     }
 
-    /// Adds a last field that earlier releases lack. Unset, it leaves their digest unchanged.
+    /// Adds a last field that stored digests may lack. Unset, it leaves the digest unchanged.
     fn flag(&mut self, is_set: bool) -> &mut Self {
         if is_set { self.number(1) } else { self }
     }

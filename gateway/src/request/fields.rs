@@ -1,7 +1,7 @@
 //! Gives the empty fields of a client's request their meaning, and lists the fields that had no effect.
 //!
-//! Only the node that the client is connected to does this, so its peers, which may run an older release, see
-//! complete requests. A field without effect is not an error, because earlier releases accepted it.
+//! Only the node that the client is connected to does this, so its peers see complete requests. A field
+//! without effect is not an error.
 
 use bytes::Bytes;
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;

@@ -11,10 +11,6 @@ use quorate_types::{KeyspaceId, Revision, stable_hash};
 use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, ClusterTag, Kind};
 
-/// The problem of an intact token whose fingerprint differs.
-pub(crate) const OTHER_REQUEST: &str =
-    "token belongs to a request with different parameters, or predates a restore or recovery";
-
 /// The next page's start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageToken {
@@ -54,7 +50,7 @@ impl PageToken {
         let body = opaque::open(kind, cluster, sealed).map_err(invalid)?;
         let token = Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if token.fingerprint != fingerprint {
-            return Err(invalid(OTHER_REQUEST));
+            return Err(GatewayError::PageTokenOfOtherRequest);
         }
         Ok(token)
     }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_cluster::version::ABSOLUTE_EXPIRY_VERSION;
 use quorate_raft::RaftNode;
 use quorate_types::causal::Lifetime;
 use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
@@ -96,8 +95,7 @@ impl Expiry {
         }
     }
 
-    /// The fields for an entry that is proposed now. Until all nodes apply an absolute expiry, the entry has only
-    /// the remaining time, which makes the value expire late by the time until it gets its revision.
+    /// The fields for an entry that is proposed now.
     pub(crate) fn to_log(self, node: &RaftNode) -> LogExpiry {
         let micros = |ttl: Duration| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX);
         match self {
@@ -106,11 +104,10 @@ impl Expiry {
             Expiry::At(at) => {
                 let clock = node.expiry_clock();
                 let stored = stored_expiry(at, clock.now, clock);
-                let is_supported = node.catalog().cluster_version() >= ABSOLUTE_EXPIRY_VERSION;
                 LogExpiry {
                     // Zero would mean no expiry.
                     ttl_us: micros(at.saturating_duration_since(clock.wall())).max(1),
-                    expires_at: if is_supported { stored.0 } else { 0 },
+                    expires_at: stored.0,
                 }
             }
         }

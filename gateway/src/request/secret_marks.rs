@@ -1,18 +1,15 @@
 //! Which keys of a keyspace are secret, and which keyspaces can have secrets. No I/O.
 //!
 //! A mark is an entry of the keyspace's `schemas` option under a reserved prefix, where no schema applies.
-//! Backups, restores and nodes of every version therefore preserve it. `quorate_client::secrets` writes marks.
+//! Backups and restores therefore preserve it. `quorate_client::secrets` writes marks.
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
-use quorate_cluster::version::{ClusterVersion, version_of};
 use quorate_proto::internal::Catalog;
 use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
 use quorate_types::{Api, KeyspaceOptions, Mode, RESERVED_PREFIX, prefix_end};
 
 /// Precedes the marked prefix in the name of a mark.
 const MARK_PREFIX: &str = ".quorate/secret/";
-/// From this version on all nodes encrypt secrets.
-const SECRETS_VERSION: ClusterVersion = ClusterVersion(9);
 
 /// Whether an entry of the `schemas` option is a mark.
 pub fn is_mark(name: &str) -> bool {
@@ -20,12 +17,12 @@ pub fn is_mark(name: &str) -> bool {
 }
 
 /// The key prefix that an entry of the `schemas` option applies to.
-pub(crate) fn affected_prefix(name: &str) -> &str {
+pub fn affected_prefix(name: &str) -> &str {
     name.strip_prefix(MARK_PREFIX).unwrap_or(name)
 }
 
 /// The prefixes that are marked secret.
-pub(crate) fn marks(options: &KeyspaceOptions) -> impl Iterator<Item = &str> {
+pub fn marks(options: &KeyspaceOptions) -> impl Iterator<Item = &str> {
     options.schemas.keys().filter_map(|name| name.strip_prefix(MARK_PREFIX))
 }
 
@@ -65,8 +62,7 @@ fn prefixes_overlap(first: &str, second: &str) -> bool {
 ///
 /// # Errors
 ///
-/// [`CatalogError::Field`]: older nodes would store plain values, or the keyspace's mode, API or indexes do
-/// not work with encrypted ones.
+/// [`CatalogError::Field`]: the keyspace's mode, API or indexes do not work with encrypted ones.
 pub fn check_secrets(next: Catalog, name: &str) -> Result<Catalog, CatalogError> {
     let view = CatalogView::new(next.clone())?;
     let Some(keyspace) = view.keyspace(name) else {
@@ -75,9 +71,7 @@ pub fn check_secrets(next: Catalog, name: &str) -> Result<Catalog, CatalogError>
     let options = &keyspace.options;
     for mark in marks(options) {
         let mut indexes = keyspace.indexes.iter().map(|index| &index.descriptor);
-        let reason = if version_of(&next) < SECRETS_VERSION {
-            "older nodes would store secrets unencrypted; upgrade all nodes, then run `quorate upgrade finish`".to_owned()
-        } else if options.api == Api::Etcd || options.mode == Mode::Eventual {
+        let reason = if options.api == Api::Etcd || options.mode == Mode::Eventual {
             "only strong and mixed keyspaces with the native API can have secrets".to_owned()
         } else if let Some(index) = indexes.find(|index| prefixes_overlap(&index.prefix, mark)) {
             format!(

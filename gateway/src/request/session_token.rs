@@ -38,7 +38,7 @@ const TYPICAL_BYTES: usize = 1 << 10;
 
 /// The encoded precision of an entry that is not coarse.
 const EXACT: u8 = 0;
-/// The encoded precision of a widened entry, and of every coarse one before cluster version 10.
+/// The encoded precision of a widened entry, and of every coarse one in a token from before cluster version 10.
 const WIDENED: u8 = 1;
 /// The encoded precision of an entry that is coarse but not widened.
 const INCOMPLETE: u8 = 2;
@@ -224,7 +224,7 @@ impl SessionToken {
             .unwrap_or_default()
     }
 
-    /// Returns `None` if the token is too long. The keys follow the ranges, and require cluster version 10.
+    /// Returns `None` if the token is too long. The keys follow the ranges.
     fn try_encode(&self, (cluster, keyspace): Binding, with_keys: bool) -> Option<Bytes> {
         let mut body = Vec::with_capacity(TYPICAL_BYTES);
         body.put_u64(keyspace.0);
@@ -320,14 +320,6 @@ impl SessionToken {
         let keys_max = (TOKEN_KEYS_MAX / self.ranges.len().max(1)).min(RANGE_KEYS_MAX);
         for seen in self.ranges.values_mut() {
             seen.keys.limit(keys_max, seen.dots.intervals() + RANGE_INTERVALS_MAX);
-        }
-    }
-
-    /// Forgets all keys and marks coarse entries as widened, so that nodes before cluster version 10 can decode the token.
-    pub fn downgrade(&mut self) {
-        for seen in self.ranges.values_mut() {
-            seen.is_widened = seen.is_coarse;
-            seen.keys = SeenKeys::default();
         }
     }
 

@@ -1,4 +1,4 @@
-//! Refreshes the catalog when a request needs a keyspace, range or cluster version that the local copy lacks. It
+//! Refreshes the catalog when a request needs a keyspace, range or index that the local copy lacks. It
 //! may have just been created through another node, or this node may be new. The gateway asks the leader of the
 //! meta range before it rejects the request.
 
@@ -28,7 +28,7 @@ impl Router {
     }
 
     /// The newest catalog if it can be fetched quickly, else the local copy.
-    pub(crate) async fn newest_or_local_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
+    pub async fn newest_or_local_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
         let until = deadline.min(Instant::now() + self.node.scaled_timeout(NEWEST_WAIT_MAX));
         let newest = self.newest_catalog(until).await;
         newest.unwrap_or_else(|| self.node.catalog())

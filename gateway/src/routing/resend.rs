@@ -4,8 +4,8 @@
 //! cannot distinguish such a leader from a lost message. The gateway therefore *probes*: it sends the write's
 //! number without the write. The write is resent only if the leader is not executing it, or may have been replaced.
 //!
-//! A probe is a `Forward` without a request. Earlier releases reject it, which causes a resend. So does a probe
-//! that overtakes a large write, or its response, on the bulk connection.
+//! A probe is a `Forward` without a request. One that overtakes a large write, or its response, on the bulk
+//! connection causes a resend.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -22,7 +22,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::version::LINEARIZABLE_SCANS_VERSION;
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_raft::{Group, RaftNode};
@@ -176,7 +175,7 @@ impl Scanner {
         scan: &Scan<'_>,
         ranges: &[&RangeView],
     ) -> Result<Option<Revision>, GatewayError> {
-        if self.verifies_snapshot(scan) {
+        if scan.level == ReadLevel::Linearizable {
             self.await_session_writes(scan, ranges).await?;
             return self
                 .snapshots
@@ -195,7 +194,6 @@ impl Scanner {
         };
         let oldest = oldest.max(wanted.unwrap_or(Revision::ZERO));
         match scan.level {
-            ReadLevel::Linearizable => Ok(Some(newest)),
             ReadLevel::Bounded(age) => {
                 // Each range was fresh enough when asked, but those asked first may no longer be.
                 let now = self.node.now();
@@ -215,12 +213,7 @@ impl Scanner {
                 Ok(Some(at))
             }
             _ if revisions.iter().all(|revision| *revision == oldest) => Ok(Some(oldest)),
-            ReadLevel::Session
-            | ReadLevel::Stale
-            | ReadLevel::Eventual(_)
-            | ReadLevel::StrictEventual(_) => {
-                Ok(self.readable_revision(scan, ranges, oldest, newest.max(oldest)).await)
-            }
+            _ => Ok(self.readable_revision(scan, ranges, oldest, newest.max(oldest)).await),
         }
     }
 
@@ -300,12 +293,6 @@ impl Scanner {
             self.query_read_revisions(scan, ranges).await?;
         }
         Ok(())
-    }
-
-    /// Whether the scan is linearizable, and all nodes know how to verify its snapshot.
-    pub(crate) fn verifies_snapshot(&self, scan: &Scan<'_>) -> bool {
-        scan.level == ReadLevel::Linearizable
-            && self.node.catalog().cluster_version() >= LINEARIZABLE_SCANS_VERSION
     }
 
     /// Asks each range for the revision at which it would serve the scan's level.

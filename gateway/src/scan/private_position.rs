@@ -26,7 +26,7 @@ impl Scanner {
         let catalog = self.node.catalog();
         let mut secret = catalog.access().session_key().clone();
         if secret.is_empty() {
-            // Earlier releases created the key only with the first password.
+            // An old catalog has the key only if a user has had a password.
             let random = random_bytes::<32>(&self.node);
             let updated = self
                 .node

@@ -60,7 +60,7 @@ impl StrongPath {
             id => lease_id("id", id)?,
         };
         let write = self.lease_write(keyspace, id, write_id, context)?;
-        let owner = catalog.lease_owner(context.author).0;
+        let owner = context.author.0;
         let operation = || command::Operation::LeaseGrant(LeaseGrant { id: id.0, ttl, owner });
         let resend = || {
             Request::LeaseGrant(v1::LeaseGrantRequest {

@@ -3,7 +3,6 @@
 
 use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_proto::internal::transaction_answer::Answer;
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{LeaseCut, command, lease_cut};
@@ -27,8 +26,7 @@ use crate::strong::write::Write;
 const SAME_ID_LEASES_MAX: usize = 64;
 
 impl StrongPath {
-    /// Deletes the keys of ended leases with this ID in all ranges, and returns their number. Does nothing
-    /// before cluster version 10.
+    /// Deletes the keys of ended leases with this ID in all ranges, and returns their number.
     ///
     /// # Errors
     ///
@@ -44,9 +42,6 @@ impl StrongPath {
         loop {
             let catalog = self.node.catalog();
             let ranges = &any_keyspace(&catalog, keyspace)?.ranges;
-            if catalog.cluster_version() < ONE_COPY_VERSION {
-                return Ok(deleted);
-            }
             let mut steps = Vec::with_capacity(ranges.len());
             for range in ranges {
                 steps.push(self.run_step(range, &step, deadline));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::version::LOG_CONTEXTS_VERSION;
 use quorate_eventual::EventualError;
 use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
@@ -303,7 +302,7 @@ impl StrongPath {
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
-        let keeps_unseen = self.keeps_unseen(request.context.as_ref());
+        let keeps_unseen = keeps_unseen(request.context.as_ref());
         let operation = || {
             let LogExpiry { ttl_us, expires_at } = expiry.to_log(&self.node);
             command::Operation::Put(internal::Write {
@@ -359,7 +358,7 @@ impl StrongPath {
         write.reads_state = !expected.is_none();
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
-        let keeps_unseen = expected.is_none() && self.keeps_unseen(request.context.as_ref());
+        let keeps_unseen = expected.is_none() && keeps_unseen(request.context.as_ref());
         let operation = || {
             let (key, seen) = (write.key.clone(), seen.clone());
             delete_operation(
@@ -443,13 +442,6 @@ impl StrongPath {
             compare_and_set_response(committed, &write.key_ref(keyspace, &request.key))
         };
         self.commit_write(&write, operation, respond, resend).await
-    }
-
-    /// Whether a write with this causal context keeps the values that it does not cover.
-    fn keeps_unseen(&self, sealed: Option<&Bytes>) -> bool {
-        sealed.is_some()
-            && self.node.catalog().cluster_version() >= LOG_CONTEXTS_VERSION
-            && !is_planted(Bug::LogIgnoresContexts)
     }
 
     /// Adds the client's next context and the number of siblings to the receipt of a write that had a context.
@@ -632,4 +624,9 @@ pub(crate) fn write_context(
     let mode = keyspace.options.mode;
     let budget = consistency::write_budget(&keyspace.name, mode, operation, consistency)?;
     Ok(context.within(budget))
+}
+
+/// Whether a write with this causal context keeps the values that it does not cover.
+fn keeps_unseen(sealed: Option<&Bytes>) -> bool {
+    sealed.is_some() && !is_planted(Bug::LogIgnoresContexts)
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_cluster::catalog::RangeView;
-use quorate_cluster::version::SELF_CONTAINED_POSITIONS_VERSION;
 use quorate_eventual::VisiblePosition;
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
@@ -272,7 +271,7 @@ impl WatchTask {
             let mut request =
                 build_page_request(&self.spec, next, None, self.ranges.len(), events_max);
             if through.is_some() {
-                // Older nodes ignore `through`, but close a recent revision for a wait this short.
+                // The whole watch waits for this page, so a lost request must be noticed soon.
                 (request.through, request.wait) = (through, PROMPT_PROGRESS_INTERVAL / 2);
             }
             self.send_request(index, request);
@@ -463,8 +462,7 @@ impl WatchTask {
     fn client_positions(&self, indexes: BTreeSet<usize>) -> Vec<v1::WatchPosition> {
         let cursors = indexes.into_iter().map(|index| &self.ranges[index]);
         let cursors: Vec<&RangeCursor> = cursors.filter(|cursor| !cursor.is_superseded).collect();
-        let version = || self.watches.node.catalog().cluster_version();
-        if !self.spec.supports_splits || version() < SELF_CONTAINED_POSITIONS_VERSION {
+        if !self.spec.supports_splits {
             return plain_positions(&self.spec, &cursors, &self.ranges);
         }
         let active = self.ranges.iter().filter(|cursor| !cursor.is_superseded);

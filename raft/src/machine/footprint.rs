@@ -315,7 +315,6 @@ pub fn update_adds_data(update: &Change) -> bool {
         | Change::PutLatest(_)
         | Change::Increment(_)
         | Change::Add(_)
-        | Change::Linked(_)
         | Change::Assigned(_) => true,
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_storage::engine::Version;
+use quorate_types::Revision;
 use quorate_types::causal::{Dot, Dots, Value, WriteError};
-use quorate_types::{Revision, Timestamp};
 
 use super::dedup::DedupRecord;
 use super::etcd::EtcdOutcome;
@@ -56,8 +56,6 @@ pub enum ApplyOutcome {
         replaced: Box<Dots>,
         /// For an update of a part of the key, the key's context afterwards.
         context: Option<Box<Dots>>,
-        /// The latest timestamp of a value that it read and replaced; 0 if there is none.
-        newest_replaced: Timestamp,
     },
     /// A result from the deduplication window. The caller knows which kind of write it was.
     Deduplicated {

@@ -62,7 +62,6 @@ impl Machine {
             let found = after.live.binary_search_by_key(dot, |(dot, _)| *dot);
             found.is_err()
         });
-        let newest_replaced = gone.clone().map(|(_, value)| value.timestamp).max();
         let replaced = whole_key.unwrap_or_else(|| {
             gone.filter(|(_, value)| !Part::is_amount(&value.payload))
                 .map(|(dot, _)| *dot)
@@ -72,7 +71,6 @@ impl Machine {
             is_linearizable: after.is_linearizable,
             replaced: Box::new(replaced),
             context,
-            newest_replaced: newest_replaced.unwrap_or(Timestamp(0)),
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) { after.live } else { Vec::new() },
         })
@@ -122,7 +120,6 @@ impl Machine {
             is_linearizable: live.is_some(),
             replaced: Box::new(replaced),
             context: None,
-            newest_replaced: Timestamp(0),
             has_deleted_key: false,
             live: live.unwrap_or_default(),
         })

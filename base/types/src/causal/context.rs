@@ -98,27 +98,17 @@ pub enum ContextError {
 
 impl Context {
     /// Encodes the dots that a reader of a key has seen. Layout: version byte, length of the rest, CRC-32 of
-    /// the bytes after the checksum, short hashes of cluster, keyspace and key, dots.
-    pub fn seal(seen: &Dots, binding: &Binding<'_>) -> Self {
-        Self::seal_with_source(seen, binding, None)
-    }
-
-    /// As [`Context::seal`]. The source follows the dots: the range, then the dot, if there is one.
-    pub fn seal_with_source(
-        seen: &Dots,
-        binding: &Binding<'_>,
-        source: Option<ContextSource>,
-    ) -> Self {
+    /// the bytes after the checksum, short hashes of cluster, keyspace and key, dots, the source's range, and
+    /// its dot if there is one.
+    pub fn seal(seen: &Dots, binding: &Binding<'_>, source: ContextSource) -> Self {
         let mut body = Writer::unversioned(TYPICAL_BODY_BYTES);
         body.raw(&short_hash(binding.cluster));
         body.raw(&short_hash(binding.keyspace));
         body.raw(&stable_hash(binding.key).to_be_bytes());
         seen.encode(&mut body);
-        if let Some(source) = source {
-            body.number(source.range.0);
-            if let Some(dot) = source.shown {
-                body.dot(dot);
-            }
+        body.number(source.range.0);
+        if let Some(dot) = source.shown {
+            body.dot(dot);
         }
         let body = body.finish_vec();
         let mut sealed = Writer::with_capacity(VERSION, 1 + CHECKSUM_BYTES + body.len());

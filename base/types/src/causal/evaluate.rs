@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use thiserror::Error;
 
+use super::Dot;
 use super::part::{Part, PartError};
 use super::record::{KeyState, Value};
-use super::{Binding, Context, Dot};
 use crate::expiry_clock::ExpiryClock;
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
@@ -99,38 +99,6 @@ impl Field {
     fn siblings(&self) -> usize {
         let nested = self.map.values().map(Self::siblings).max().unwrap_or(0);
         self.registers.len().max(self.latest.len()).max(nested)
-    }
-}
-
-/// The result of reading one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyReading {
-    /// The key's evaluated value.
-    pub reading: Reading,
-    /// The number of concurrent values; see [`Reading::siblings`].
-    pub siblings: usize,
-    /// The causal context, which the reader sends back with its next write. An absent key has one too.
-    pub context: Context,
-}
-
-impl KeyReading {
-    /// Evaluates a key at `now` and seals its context for `binding`.
-    ///
-    /// # Errors
-    ///
-    /// [`EvaluateError`], for typed keys only.
-    pub fn from_state(
-        state: &KeyState,
-        policy: ConflictPolicy,
-        now: Timestamp,
-        binding: &Binding<'_>,
-    ) -> Result<Self, EvaluateError> {
-        let reading = evaluate(policy, state, now)?;
-        Ok(Self {
-            siblings: reading.siblings(),
-            reading,
-            context: Context::seal(state.context(), binding),
-        })
     }
 }
 

@@ -103,7 +103,7 @@ pub(super) fn inherited_lifetime(
     })
 }
 
-/// Which values of a key expire together. By default none do, as in old cluster versions.
+/// Which values of a key expire together. By default none do, as in old log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryRule {
     /// The values are the parts of a counter or map, and the amounts of a counter expire with their window.
@@ -114,7 +114,7 @@ pub struct ExpiryRule {
 }
 
 impl ExpiryRule {
-    /// The rule for keys with this policy, in the newest cluster version.
+    /// The rule for keys with this policy.
     pub const fn of(policy: ConflictPolicy) -> ExpiryRule {
         let with_winner = matches!(policy, ConflictPolicy::LastWriteWins | ConflictPolicy::Map);
         ExpiryRule { whole_counters: policy.has_counters(), with_winner }

@@ -80,8 +80,6 @@ pub enum Update {
     Remove(Vec<Bytes>),
     /// Updates fields of a map independently.
     Fields(Vec<(Bytes, Update)>),
-    /// Replaces exactly the seen values with a payload from another cluster. Used by links.
-    Linked(Bytes),
     /// Deltas whose dots a link has assigned. They are stored as they are, and cannot be planned.
     Assigned(Vec<Delta>),
 }
@@ -90,7 +88,7 @@ impl Update {
     /// The total size of its values, elements and field names, in bytes.
     pub fn value_bytes(&self) -> usize {
         match self {
-            Self::Put(value) | Self::PutLatest(value) | Self::Linked(value) => value.len(),
+            Self::Put(value) | Self::PutLatest(value) => value.len(),
             Self::Delete | Self::Increment(_) => 0,
             Self::Assigned(deltas) => deltas.iter().flat_map(|it| &it.value).map(Bytes::len).sum(),
             Self::Add(elements) | Self::Remove(elements) => elements.iter().map(Bytes::len).sum(),
@@ -101,10 +99,10 @@ impl Update {
     }
 
     /// Whether the update is idempotent, apart from an extra sibling, provided that no other write changes
-    /// the key in between. False for increments and linked payloads.
+    /// the key in between. False for increments.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Increment(_) | Self::Linked(_) => false,
+            Self::Increment(_) => false,
             Self::Assigned(_) => true,
             Self::Fields(fields) => fields.iter().all(|(_, update)| update.is_repeatable()),
             Self::Put(_) | Self::PutLatest(_) | Self::Delete | Self::Add(_) | Self::Remove(_) => {
@@ -123,7 +121,7 @@ impl Update {
             Self::Add(_) => "set add",
             Self::Remove(_) => "set remove",
             Self::Fields(_) => "map update",
-            Self::Linked(_) | Self::Assigned(_) => "a linked value",
+            Self::Assigned(_) => "a linked value",
         }
     }
 }
@@ -311,7 +309,7 @@ pub fn plan(
         planned: Vec::new(),
     };
     plan.key(update)?;
-    plan.check_sizes(update)?;
+    plan.check_sizes()?;
     Ok(plan.planned)
 }
 
@@ -368,9 +366,6 @@ impl Plan<'_> {
     fn key(&mut self, update: &Update) -> Result<(), WriteError> {
         match (self.policy, update) {
             (_, Update::Delete) => self.push(self.whole_key_context(), None),
-            (_, Update::Linked(payload)) => {
-                self.push(self.whole_key_context(), Some(payload.clone()))
-            }
             (ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins, Update::Put(value)) => {
                 let context = self.whole_key_context();
                 let left = self.view.live().filter(|(dot, _)| !context.contains(*dot));
@@ -411,7 +406,7 @@ impl Plan<'_> {
             Update::Add(elements) => self.add(path, elements),
             Update::Remove(elements) => self.remove(path, elements),
             Update::Fields(fields) => self.fields(path, fields),
-            Update::Linked(_) | Update::Assigned(_) => Err(WriteError::PolicyMismatch {
+            Update::Assigned(_) => Err(WriteError::PolicyMismatch {
                 update: update.as_str(),
                 holder: "a field",
                 policy: self.policy,
@@ -605,17 +600,13 @@ impl Plan<'_> {
 
     /// Checks the key's size after the write. A key that already exceeds a limit accepts any write that does
     /// not make it larger.
-    fn check_sizes(&self, update: &Update) -> Result<(), WriteError> {
+    fn check_sizes(&self) -> Result<(), WriteError> {
         let replaced = union_all(self.planned.iter().map(|planned| &planned.context));
         let parts = self.parts.under(&[]);
         let left = parts.iter().filter(|part| !replaced.contains(part.dot));
         let (found, max) = (self.added + left.count(), self.limits.parts_max);
         if found > parts.len() && found > max {
             return Err(WriteError::Parts { found, max });
-        }
-        // The source cluster has already acknowledged this write.
-        if matches!(update, Update::Linked(_)) {
-            return Ok(());
         }
         let added = self.planned.iter().filter_map(|item| item.value.as_ref());
         let (mut before, mut found) = (0, added.map(stored_bytes).sum::<usize>());

@@ -3,8 +3,8 @@
 //!
 //! The correctness of that metadata is checked in `world`.
 
-use quorate_types::causal::{Binding, Clock, Context, Delta, KeyState};
-use quorate_types::{Author, Revision, Timestamp};
+use quorate_types::causal::{Binding, Clock, Context, ContextSource, Delta, KeyState};
+use quorate_types::{Author, RangeId, Revision, Timestamp};
 
 use crate::causal_mixed::config::{RunConfig, ValueKind};
 use crate::causal_mixed::exact::{DotSet, ExactDelta};
@@ -120,7 +120,8 @@ impl Range {
             .get(&key)
             .map_or(0, |row| row.encode().len() - values(&row.state(&node.clock)));
         let binding = Binding { cluster: b"cluster", keyspace: b"keyspace", key: b"key" };
-        let context = Context::seal(view.context(), &binding).0.len();
+        let source = ContextSource { range: RangeId(1), shown: None };
+        let context = Context::seal(view.context(), &binding, source).0.len();
         (row + node.table.metadata_bytes(key), context)
     }
 }

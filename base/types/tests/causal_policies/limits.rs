@@ -201,8 +201,6 @@ fn siblings_are_bounded_by_bytes_and_a_key_over_the_limit_can_be_replaced() {
     let store = store_of([value.clone()]);
     let full = WriteError::KeyBytes { found: 1_296, max: 1_000 };
     assert_eq!(plan_error(policy, &store, WriteContext::Client(&blind), &put), full);
-    let linked = Update::Linked(value.clone());
-    assert!(planned(policy, &store, WriteContext::Client(&blind), &linked).is_ok());
 
     let store = store_of([value.clone(), value]);
     assert!(planned(policy, &store, WriteContext::Coordinator, &put).is_ok());

@@ -4,9 +4,10 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Binding, Clock, Context, ContextError, DecodeError, Delta, Dots, KeyState, Part, Record,
+    Binding, Clock, Context, ContextError, ContextSource, DecodeError, Delta, Dots, KeyState, Part,
+    Record,
 };
-use quorate_types::{Actor, Dot};
+use quorate_types::{Actor, Dot, RangeId};
 
 use crate::causal_properties::for_all;
 use crate::causal_properties::joins::{deltas, store_of};
@@ -140,7 +141,9 @@ fn a_claim_of_a_huge_set_takes_no_memory() {
 fn contexts_round_trip() {
     for_all(|random| {
         let seen = wide_dots(random);
-        let context = Context::seal(&seen, &BINDING);
+        let source = ContextSource { range: RangeId(wide(random)), shown: None };
+        let context = Context::seal(&seen, &BINDING, source);
+        assert_eq!(context.source(BINDING.cluster), Some(source));
         assert_eq!(context.open(&BINDING), Ok(seen));
         let at = random.below(context.0.len());
         let truncated = Context(context.0.slice(..at)).open(&BINDING);
@@ -150,6 +153,17 @@ fn contexts_round_trip() {
         let refused = Context(Bytes::from(forged)).open(&BINDING);
         assert!(refused.is_err(), "changed at {at}");
     });
+}
+
+/// Contexts from before cluster version 9 end after their dots.
+#[test]
+fn a_context_without_a_source_opens() {
+    let context = Context(Bytes::from_static(
+        b"\x01\x1b\xb7\x53\xcb\x8a\xa2\xfc\x21\x02\x1e\xd1\x90\xc5\x48\x7e\xb6\xf7\xe0\xea\x7e\x7c\x01\x03\x00\x01\x02\x01\x00",
+    ));
+    let seen = Dots::from_iter([Dot::new(Actor { disk: 3, start: 2 }, 1)]);
+    assert_eq!(context.open(&BINDING), Ok(seen));
+    assert_eq!(context.source(BINDING.cluster), None);
 }
 
 #[test]

@@ -38,7 +38,6 @@ use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::legacy::held_hints::HeldHints;
 use crate::mixed::RaftLogs;
 use crate::mixed::log_steps::REACHABILITY_INTERVAL;
 use crate::quorum::Acks;
@@ -100,7 +99,6 @@ pub struct ReadResult {
 pub(crate) struct Reader {
     pub(super) host: Arc<Host>,
     pub(super) transport: Arc<Transport>,
-    held_hints: Arc<HeldHints>,
     retries: Arc<Retries>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) logs: Arc<RaftLogs>,
@@ -116,7 +114,6 @@ impl Reader {
     pub(crate) fn new(
         host: Arc<Host>,
         transport: Arc<Transport>,
-        held_hints: Arc<HeldHints>,
         retries: Arc<Retries>,
         replicas: Arc<Replicas>,
         logs: Arc<RaftLogs>,
@@ -126,7 +123,6 @@ impl Reader {
             fetch_queues: FetchQueues::new(transport.clone()),
             host,
             transport,
-            held_hints,
             retries,
             replicas,
             logs,
@@ -249,15 +245,6 @@ impl Reader {
         }))
     }
 
-    /// A key's state on this stand-in. A ladder's write stays invisible while the log decides it.
-    pub(super) fn read_hints(
-        &self,
-        replica: &Replica,
-        key: &[u8],
-    ) -> Result<Option<KeyState>, EventualError> {
-        replica.fetch_hinted(key, |dot| self.held_hints.is_released(key, dot))
-    }
-
     /// Reads a key on a peer.
     pub(super) async fn fetch(
         &self,
@@ -269,8 +256,7 @@ impl Reader {
         // A read that may wait, or that crosses regions, would delay the others.
         let may_share = fetch.catch_up_ms == 0
             && !fetch.with_log_tail
-            && self.host.peers.distance(to).is_zero()
-            && self.host.placements.place(range).is_some_and(|it| it.supports_log_first);
+            && self.host.peers.distance(to).is_zero();
         if may_share
             && let Some(fetched) = self.fetch_queues.fetch(to, range, fetch.clone()).await?
         {
@@ -302,13 +288,12 @@ impl Reader {
             replica.copy_log_tail().await?;
         }
         let mut attempts = self.retries.report(range, placement, &fetch);
-        self.retries.legacy.report(range, placement, &fetch, &mut attempts)?;
         let wanted = dots_from_wire(&fetch.wanted)?;
         let (state, missing) = if primary {
             let read = replica.fetch_with_missing(key, &wanted)?;
             (Some(read.state), read.missing)
         } else {
-            let state = self.read_hints(replica, key)?;
+            let state = replica.fetch_hinted(key)?;
             let missing = missing_from_hints(state.as_ref(), &wanted);
             (state, missing)
         };
@@ -524,7 +509,7 @@ impl ReadOperation {
             }
             return Ok(());
         }
-        let state = self.reader.read_hints(&self.replica, &self.key)?;
+        let state = self.replica.fetch_hinted(&self.key)?;
         // A primary knows more, but this node's hints may still add something.
         if alone || state.is_some() {
             let missing = missing_from_hints(state.as_ref(), &self.wanted);

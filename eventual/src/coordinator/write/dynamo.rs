@@ -16,7 +16,7 @@ use crate::coordinator::write::local::{Durability, LocalWriter, decode_all};
 use crate::coordinator::write::overlap::CollectedState;
 use crate::coordinator::write::replicate::{Replication, StoredWrite, Waiter};
 use crate::coordinator::write::rungs::{FeasibleRung, LogResult, MetRung, StrongOutcome};
-use crate::coordinator::write::{LocalCopy, Routed, legacy};
+use crate::coordinator::write::{LocalCopy, Routed};
 use crate::error::EventualError;
 use crate::quorum::{Acks, Targets};
 use crate::replica::SyncHandle;
@@ -31,40 +31,29 @@ struct SentWrite {
 
 impl LocalWriter<'_> {
     /// Stores the write on this node, and waits until other nodes may see it. The strong rungs of a ladder fail with
-    /// `skip_reason`, except in older cluster versions, which try them here.
+    /// `skip_reason`.
     pub(super) async fn store_copy(
         &self,
         rungs: &[FeasibleRung],
         skip_reason: &'static str,
     ) -> Result<Routed, EventualError> {
-        let is_old_ladder = !self.request.strong.is_empty() && !self.placement.supports_log_first;
-        let mut started = Instant::now();
+        let started = Instant::now();
         let mut strong = StrongOutcome::default();
-        let (applied, durability) = if is_old_ladder && self.placement.supports_one_copy {
-            let stored = Box::pin(self.run_ladder(&mut strong)).await?;
-            started = Instant::now();
-            stored
-        } else {
-            strong.fail_rest(self.request, skip_reason);
-            self.store(None)?
-        };
+        strong.fail_rest(self.request, skip_reason);
+        let (applied, durability) = self.store()?;
         let folds = durability.folds;
         let memory = rungs.iter().all(|rung| rung.memory) && !folds;
-        let pending_sync = match strong.met_rung {
-            Some(_) => Some(durability.synced),
-            None => self.await_sync(&applied, durability, memory).await?,
-        };
+        let pending_sync = self.await_sync(&applied, durability, memory).await?;
         invariant!(
-            !folds || strong.met_rung.is_some() || pending_sync.is_none(),
+            !folds || pending_sync.is_none(),
             "a fold is on its coordinator's disk before another node sees it"
         );
-        let stored_after = started.elapsed();
-        if is_old_ladder && !self.placement.supports_one_copy {
-            strong =
-                legacy::try_strong_rungs(&self.writer.logs, self.request, &applied.record).await;
-        }
-        let copy =
-            LocalCopy { strong, memory, pending_sync, ..LocalCopy::new(applied, stored_after) };
+        let copy = LocalCopy {
+            strong,
+            memory,
+            pending_sync,
+            ..LocalCopy::new(applied, started.elapsed())
+        };
         Ok(Routed::Copy(Box::new(copy)))
     }
 
@@ -138,7 +127,7 @@ impl LocalWriter<'_> {
             dot: copy.applied.record.dot,
             store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
             memory: copy.memory,
-            counts_as_primary: copy.applied.is_in_view
+            counts_as_primary: self.is_primary
                 && writer.replicas.counts_as_primary(placement, replica),
             replica: replica.clone(),
             is_local_primary: self.is_primary,
@@ -162,9 +151,6 @@ impl LocalWriter<'_> {
         rungs: &[FeasibleRung],
         collected: &CollectedState,
     ) -> Result<MetRung, EventualError> {
-        if copy.strong.is_reused {
-            return Err(EventualError::RequestIdReused);
-        }
         if let Some((index, _)) = copy.strong.met_rung {
             return Ok(MetRung { index, fallback: None, is_committed: true });
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::{Store, WriteAttempt};
+use quorate_proto::internal::Store;
 use quorate_types::causal::{
     Actor, Attempt, Delta, Dot, KeyState, Part, PlannedDelta, Update, WriteTag,
     missing_concurrent_deltas,
@@ -18,8 +18,6 @@ use crate::coordinator::write::Writer;
 use crate::coordinator::write::planning::{PlanInput, plan_write, repeat_state};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::legacy::PlannedAttempt;
-use crate::legacy::held_hints::Hold;
 use crate::replica::log_entry::Step;
 use crate::replica::{
     Issuer, LocalWrite, NO_FOLDS, PendingFlush, PlanBasis, Replica, Stage, SyncHandle,
@@ -60,8 +58,6 @@ struct EarlyReads {
     has_amounts: bool,
     /// See [`PlanInput::committed`].
     committed: KeyState,
-    /// The view of a primary that stores the write as a hint.
-    own_view: Option<KeyState>,
     /// See [`PlanInput::lead`].
     lead: Duration,
 }
@@ -73,7 +69,6 @@ struct PlanNotes {
     removal: Option<Removal>,
     /// The view, if the log may need some of its values.
     planned_from: Option<KeyState>,
-    legacy_attempt: Option<Box<WriteAttempt>>,
 }
 
 /// Plans deltas from a key's state.
@@ -92,34 +87,32 @@ pub(super) enum Planned {
 pub(super) type Stored = Result<(AppliedWrite, Durability), EventualError>;
 
 impl LocalWriter<'_> {
-    /// Stores the write. With `hold`, which only cluster version 10 uses, it is a hint that is not delivered yet.
-    pub(super) fn store(&self, hold: Option<&mut Hold<'_>>) -> Stored {
+    /// Stores the write in the view, or as hints.
+    pub(super) fn store(&self) -> Stored {
         let request = self.request;
         if let Update::Assigned(deltas) = &request.update {
-            return self.store_again(AppliedRecord::assigned(deltas)?, None);
+            return self.store_again(AppliedRecord::assigned(deltas)?);
         }
         let (retries, placement) = (&self.writer.retries, self.placement);
         if let Some(earlier) = retries.begin(request, placement, self.search)? {
             probe!("retry: coordinator repeated its own attempt");
-            return self.store_again(earlier, hold);
+            return self.store_again(earlier);
         }
-        let stored = self.store_new(hold);
+        let stored = self.store_new();
         retries.end(request, placement, stored.as_ref().ok().map(|it| it.0.record.clone()));
         stored
     }
 
     /// Plans a write, gives its deltas new dots, and stores them in the view or as hints.
-    fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
-        let LocalWriter { writer, request, replica, required_copies, .. } = *self;
-        let is_in_view = self.is_primary && hold.is_none();
-        let (applied, durability) = self.store_planned(hold.is_some(), hold, |plan, stamp| {
-            if is_in_view {
-                return replica.write(&request.key, plan, stamp);
+    fn store_new(&self) -> Stored {
+        let LocalWriter { request, replica, required_copies, .. } = *self;
+        self.store_planned(false, |plan, stamp| {
+            if self.is_primary {
+                replica.write(&request.key, plan, stamp)
+            } else {
+                replica.write_hints(&request.key, required_copies, plan, stamp)
             }
-            let is_visible = |dot| writer.held_hints.is_released(&request.key, dot);
-            replica.write_hints(&request.key, required_copies, is_visible, plan, stamp)
-        })?;
-        Ok((AppliedWrite { is_in_view, ..applied }, durability))
+        })
     }
 
     /// Plans a new write, gives it its dots, and adds it to the writes in transit.
@@ -138,7 +131,7 @@ impl LocalWriter<'_> {
             _ => PlanBasis::View,
         };
         let mut deltas = Vec::new();
-        let mut stored = self.store_planned(!request.strong.is_empty(), None, |plan, stamp| {
+        let mut stored = self.store_planned(!request.strong.is_empty(), |plan, stamp| {
             let (written, is_first);
             (written, deltas, is_first) =
                 replica.write_in_transit(&request.key, basis, stage, plan, stamp)?;
@@ -174,15 +167,14 @@ impl LocalWriter<'_> {
     fn store_planned(
         &self,
         is_ladder: bool,
-        mut hold: Option<&mut Hold<'_>>,
         write: impl FnOnce(Planner<'_>, WriteMetadata) -> Result<LocalWrite, EventualError>,
     ) -> Stored {
         let LocalWriter { writer, request, known, .. } = *self;
-        let early = self.read_early(hold.is_some())?;
+        let early = self.read_early()?;
         let mut notes = PlanNotes::default();
         let mut plan = |stored: &KeyState, issuer| {
             let deltas;
-            (deltas, notes) = self.plan_locked(&early, stored, issuer, is_ladder, hold.take())?;
+            (deltas, notes) = self.plan_locked(&early, stored, issuer, is_ladder)?;
             Ok(deltas)
         };
         let mut written = write(&mut plan, self.stamp())?;
@@ -207,10 +199,7 @@ impl LocalWriter<'_> {
             },
             dots: written.dots,
             state: written.state,
-            is_in_view: false,
             replayed: false,
-            is_discarded: false,
-            legacy_attempt: notes.legacy_attempt,
         };
         if let SearchResult::Found(found) = self.search {
             self.report_found(&mut applied, found.attempt);
@@ -230,8 +219,7 @@ impl LocalWriter<'_> {
         };
         let delay_ms = request.timestamp.saturating_duration_since(timestamp).as_millis() + 1;
         let delay_ms = if is_retry { u32::try_from(delay_ms).unwrap_or(u32::MAX) } else { 0 };
-        let tag = self.tag.filter(|_| self.placement.supports_log_first);
-        let attempt = tag.map(|tag| Attempt { tag, delay_ms });
+        let attempt = self.tag.map(|tag| Attempt { tag, delay_ms });
         WriteMetadata { timestamp, expiry: request.expiry, author: request.author, attempt }
     }
 
@@ -251,24 +239,21 @@ impl LocalWriter<'_> {
         }
     }
 
-    fn read_early(&self, is_held: bool) -> Result<EarlyReads, EventualError> {
-        let LocalWriter { writer, request, placement, replica, .. } = *self;
+    fn read_early(&self) -> Result<EarlyReads, EventualError> {
+        let LocalWriter { writer, request, placement, .. } = *self;
         let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
         let committed = if self.cutoff.is_some() && !request.session.awaited.dots.is_empty() {
             self.committed_key()?
         } else {
             KeyState::default()
         };
-        // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
-        let own_view =
-            (self.is_primary && is_held).then(|| replica.key_state(&request.key)).transpose()?;
         // Only increments and deletes depend on which values have expired.
         let lead = if has_amounts || request.update == Update::Delete {
             writer.host.peers.expiry_clock().lead
         } else {
             Duration::ZERO
         };
-        Ok(EarlyReads { has_amounts, committed, own_view, lead })
+        Ok(EarlyReads { has_amounts, committed, lead })
     }
 
     /// Plans the deltas under the replica's lock, and registers their dots before any reader can see them.
@@ -278,7 +263,6 @@ impl LocalWriter<'_> {
         stored: &KeyState,
         issuer: Issuer,
         is_ladder: bool,
-        hold: Option<&mut Hold<'_>>,
     ) -> Result<(Vec<PlannedDelta>, PlanNotes), EventualError> {
         let LocalWriter { writer, request, placement, required_copies, .. } = *self;
         let Issuer { actor, last, .. } = issuer;
@@ -298,18 +282,12 @@ impl LocalWriter<'_> {
             SearchResult::Found(found) => repeat_state(&found.state),
             _ => plan_write(&input, || self.committed_key())?,
         };
-        let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
-        if let Some(hold) = hold {
-            hold.add(dots.clone().map(|(dot, _)| dot));
-        }
         if is_ladder && early.has_amounts {
+            let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
             let amounts = dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
             writer.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
         }
-        let first = Dot::new(actor, last + 1);
-        let attempt = PlannedAttempt { planned: &plan.deltas, view: &view, first, is_ladder };
         let notes = PlanNotes {
-            legacy_attempt: writer.retries.legacy.record(request, placement, self.search, attempt),
             fallback: self.fallback.max(plan.keeps_later_values.then_some(Fallback::Retry)),
             removal: plan.removal,
             planned_from: plan.needs_prerequisites.then(|| view.into_owned()),
@@ -318,9 +296,9 @@ impl LocalWriter<'_> {
     }
 
     /// The local state joined with that of other replicas, without the amounts that must not be folded.
-    fn planning_view<'a>(&self, early: &'a EarlyReads, stored: &'a KeyState) -> Cow<'a, KeyState> {
+    fn planning_view<'a>(&self, early: &EarlyReads, stored: &'a KeyState) -> Cow<'a, KeyState> {
         let LocalWriter { writer, request, known, .. } = *self;
-        let mut view = Cow::Borrowed(early.own_view.as_ref().unwrap_or(stored));
+        let mut view = Cow::Borrowed(stored);
         if !known.context().is_empty() {
             view.to_mut().join(known);
         }
@@ -331,27 +309,18 @@ impl LocalWriter<'_> {
     }
 
     /// Stores deltas that already have dots. Changes nothing if they are present.
-    pub(super) fn store_again(
-        &self,
-        mut record: AppliedRecord,
-        hold: Option<&mut Hold<'_>>,
-    ) -> Stored {
+    pub(super) fn store_again(&self, mut record: AppliedRecord) -> Stored {
         let (replica, key) = (self.replica, &self.request.key);
         let deltas = decode_all(&record.deltas)?;
         if self.request.is_from_client() && self.required_copies > record.required_copies {
             record.fallback = Some(Fallback::Primaries);
         }
-        let hold = hold.filter(|_| record.is_ladder);
-        let is_in_view = self.is_primary && hold.is_none();
-        if let Some(hold) = hold {
-            hold.add(deltas.iter().map(|delta| delta.dot));
-        }
-        let synced = if is_in_view {
+        let synced = if self.is_primary {
             replica.submit_step(&Step::accept(key.clone(), record.deltas.clone()))?
         } else {
             replica.store_hints(key, &record.deltas, self.required_copies)?
         };
-        let applied = self.repeated(record, &deltas, is_in_view)?;
+        let applied = self.repeated(record, &deltas)?;
         Ok((applied, Durability { folds: false, flush: PendingFlush::default(), synced }))
     }
 
@@ -361,7 +330,7 @@ impl LocalWriter<'_> {
         record: AppliedRecord,
     ) -> Result<(AppliedWrite, Vec<Delta>), EventualError> {
         let deltas = decode_all(&record.deltas)?;
-        Ok((self.repeated(record, &deltas, self.is_primary)?, deltas))
+        Ok((self.repeated(record, &deltas)?, deltas))
     }
 
     /// Describes a write whose deltas already have dots, with the key's current state.
@@ -369,13 +338,12 @@ impl LocalWriter<'_> {
         &self,
         record: AppliedRecord,
         deltas: &[Delta],
-        is_in_view: bool,
     ) -> Result<AppliedWrite, EventualError> {
         let (replica, key) = (self.replica, &self.request.key);
-        let mut state = if is_in_view {
+        let mut state = if self.is_primary {
             replica.key_state(key)?
         } else {
-            self.writer.reader.read_hints(replica, key)?.unwrap_or_default()
+            replica.fetch_hinted(key)?.unwrap_or_default()
         };
         state.join_deltas(deltas);
         state.join(self.known);
@@ -389,27 +357,16 @@ impl LocalWriter<'_> {
         }
         let dots = deltas.iter().map(|delta| delta.dot).chain([record.dot]);
         let dots = dots.filter(|dot| dot.actor != Actor::LOG).collect();
-        Ok(AppliedWrite {
-            record,
-            dots,
-            state,
-            is_in_view,
-            replayed: true,
-            is_discarded: false,
-            legacy_attempt: None,
-        })
+        Ok(AppliedWrite { record, dots, state, replayed: true })
     }
 
     /// The message that replicates the write.
     pub(super) fn to_store(&self, applied: &AppliedWrite) -> Store {
         let (request, record) = (self.request, &applied.record);
-        let tag = self.tag.filter(|_| !applied.is_discarded && !record.is_repetition);
+        let tag = self.tag.filter(|_| !record.is_repetition);
         Store {
             holders_wanted: u32::from(self.required_copies),
             tag: tag.map_or(0, WriteTag::get),
-            identity: request
-                .identity()
-                .filter(|_| tag.is_some() && !self.placement.supports_log_first),
             ..record.to_store(request.key.clone())
         }
     }

@@ -226,7 +226,7 @@ impl LocalWriter<'_> {
     }
 
     /// Reports the log's result of an update that has met a strong rung, or the siblings of a put or delete.
-    pub(super) fn add_logged_result(
+    fn add_logged_result(
         &self,
         applied: &mut AppliedWrite,
         outcome: &LadderOutcome,
@@ -262,9 +262,7 @@ impl LocalWriter<'_> {
         } else {
             // A stand-in forgets the write, unless it would go on showing and folding the hints that the write replaces.
             let key = &self.request.key;
-            if !is_discarded
-                && !matches!(self.writer.reader.read_hints(self.replica, key), Ok(None))
-            {
+            if !is_discarded && !matches!(self.replica.fetch_hinted(key), Ok(None)) {
                 // This fails only if the range has ended, which has made hints of the deltas.
                 let _ = self.replica.store_hints(key, &applied.record.deltas, 1);
             }
@@ -337,7 +335,7 @@ impl LocalWriter<'_> {
         &self,
         applied: AppliedWrite,
     ) -> Result<(AppliedWrite, Durability), EventualError> {
-        match self.store_again(applied.record, None) {
+        match self.store_again(applied.record) {
             Ok((stored, durability)) => {
                 Ok((AppliedWrite { replayed: applied.replayed, ..stored }, durability))
             }

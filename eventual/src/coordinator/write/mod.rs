@@ -8,7 +8,6 @@ mod batched;
 mod blind;
 mod dynamo;
 mod folds;
-mod legacy;
 mod local;
 mod logged;
 mod overlap;
@@ -45,7 +44,6 @@ use crate::coordinator::write::transit::Transit;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::legacy::held_hints::HeldHints;
 use crate::mixed::RaftLogs;
 use crate::quorum::Acks;
 use crate::quorum::Targets;
@@ -124,7 +122,6 @@ enum Routed {
 /// Coordinates writes.
 pub(crate) struct Writer {
     host: Arc<Host>,
-    held_hints: Arc<HeldHints>,
     retries: Arc<Retries>,
     replicas: Arc<Replicas>,
     logs: Arc<RaftLogs>,
@@ -139,7 +136,6 @@ pub(crate) struct Writer {
 impl Writer {
     pub(crate) fn new(
         host: Arc<Host>,
-        held_hints: Arc<HeldHints>,
         retries: Arc<Retries>,
         replicas: Arc<Replicas>,
         logs: Arc<RaftLogs>,
@@ -149,7 +145,6 @@ impl Writer {
         Writer {
             transit: Arc::new(Transit::new(host.clone(), logs.clone(), replicator.clone())),
             host,
-            held_hints,
             retries,
             replicas,
             logs,
@@ -247,7 +242,7 @@ impl Writer {
         }
         let (mut known, session_missing) = self.fetch_session_state(request).await?;
         let may_be_repeated = match request.attempt {
-            AttemptKind::First => is_duplicate || self.retries.is_known(request, placement),
+            AttemptKind::First => is_duplicate || self.retries.is_known(request),
             AttemptKind::Stale | AttemptKind::Retry(_) => true,
         };
         let mut search = SearchResult::First;
@@ -366,7 +361,7 @@ impl<'a> LocalWriter<'a> {
             replica,
             known: &found.known,
             search,
-            tag: request.tag(placement),
+            tag: request.tag(),
             cutoff,
             is_primary: placement.holders.is_primary(writer.host.node),
             required_copies: u8::try_from(found.required_copies).unwrap_or(u8::MAX),

@@ -138,7 +138,7 @@ fn make_self_contained(
 ) -> Result<bool, EventualError> {
     let (update, view) = (&input.request.update, input.view);
     let has_parts = matches!(update, Update::Add(_) | Update::Remove(_) | Update::Fields(_));
-    if !(has_parts && input.placement.supports_one_copy && narrow_contexts(planned, view)) {
+    if !(has_parts && narrow_contexts(planned, view)) {
         return Ok(false);
     }
     let basis = if matches!(update, Update::Add(_)) {

@@ -77,7 +77,7 @@ impl LocalWriter<'_> {
     }
 
     /// Tries each strong rung until its deadline. Returns the default outcome if the log did not respond.
-    pub(super) async fn try_rungs(
+    async fn try_rungs(
         &self,
         record: &AppliedRecord,
         strong: &mut StrongOutcome,
@@ -126,8 +126,7 @@ impl LocalWriter<'_> {
         let is_retry = matches!(self.search, SearchResult::Unconfirmed | SearchResult::Found(_))
             || is_majority_write && request.sent_at.is_some();
         let is_put = matches!(request.update, Update::Put(_));
-        let overwrites =
-            self.placement.supports_log_first && is_put && request.seen.is_none() && !is_retry;
+        let overwrites = is_put && request.seen.is_none() && !is_retry;
         let change = if is_put { Update::Delete } else { request.update.clone() };
         let update = wire::Update {
             key: request.key.clone(),

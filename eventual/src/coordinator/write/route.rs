@@ -77,7 +77,7 @@ impl Writer {
         earliest: Route,
     ) -> Route {
         let PlacedWrite { placement, replica, .. } = placed;
-        if !placement.has_log || !placement.supports_log_first {
+        if !placement.has_log {
             return Route::Dynamo;
         }
         let is_first = matches!(search, SearchResult::First);

@@ -6,7 +6,6 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Copies, NodeId, Revision, probe};
 use tokio::time::Instant;
 
-use crate::coordinator::write::legacy;
 use crate::coordinator::write::local::LocalWriter;
 use crate::coordinator::write::overlap::CollectedState;
 use crate::coordinator::write::replicate::{Progress, Waiter, prefers_primaries};
@@ -28,8 +27,6 @@ pub(super) struct StrongOutcome {
     pub(super) replicas: Vec<NodeId>,
     /// Why each earlier rung failed.
     pub(super) failed: Vec<&'static str>,
-    /// The log knows the request ID for a different write, so this one was discarded.
-    pub(super) is_reused: bool,
 }
 
 impl StrongOutcome {
@@ -111,7 +108,6 @@ pub(super) fn feasible_rungs(
     }
     match unmet {
         Some(unmet) if rungs.is_empty() => Err(unmet),
-        None if rungs.is_empty() => Err(legacy::no_eventual_rung(request, placement, targets)),
         Some(_) | None => Ok(rungs),
     }
 }

@@ -35,7 +35,7 @@ fn increment(replica: &Replica, store: Store, amount: i64) -> Delta {
     };
     let written = match store {
         Store::View => replica.write(&KEY, planner, stamp),
-        Store::Hints => replica.write_hints(&KEY, 1, |_| true, planner, stamp),
+        Store::Hints => replica.write_hints(&KEY, 1, planner, stamp),
     };
     Delta::decode(&written.unwrap().deltas[0]).unwrap()
 }

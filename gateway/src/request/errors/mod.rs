@@ -30,14 +30,16 @@ use tonic::Code;
 use crate::request::errors::access::{access_code_and_reason, access_metadata};
 use crate::request::errors::eventual::{eventual_code_and_reason, eventual_metadata};
 use crate::request::errors::text::{format_ids, truncate_message};
-use crate::request::page_token::OTHER_REQUEST;
 pub use wire::status_of;
 
 /// The domain of our `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "quorate";
+/// The problem of an intact page token whose fingerprint differs.
+const OTHER_REQUEST: &str =
+    "token belongs to a request with different parameters, or predates a restore or recovery";
 /// The retry delay for a client that was rejected because of overload.
 pub(crate) const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The retry delay after a lack of CPU time. Each refusal takes some too, and older clients have no retry budget.
+/// The retry delay after a lack of CPU time. Each refusal takes some too, and not every client has a retry budget.
 const NO_CPU_TIME_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The retry delay for `UNAVAILABLE` errors, such as a range without a leader or a majority.
 pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -114,12 +116,6 @@ pub enum GatewayError {
         /// The key's current revision; zero if it does not exist.
         current: Revision,
     },
-    /// A transaction's keys lie in several ranges. No effect.
-    #[error("the keys of a transaction must be in one range, but these span {} ranges: {}", ranges.len(), format_ids(ranges))]
-    RangesSpanned {
-        /// All ranges that contain its keys.
-        ranges: Vec<RangeId>,
-    },
     /// The versions at that revision were garbage-collected. No effect.
     #[error(
         "revision {at} is no longer readable: versions superseded at or below {floor} have been garbage-collected"
@@ -174,6 +170,10 @@ pub enum GatewayError {
         /// Why the token was rejected.
         problem: &'static str,
     },
+    /// The page token is intact, but its fingerprint differs. A newer catalog may accept it, if it comes from an index
+    /// or a recovery that this node has missed. No effect.
+    #[error("page_token: {OTHER_REQUEST}; start again without a page token")]
+    PageTokenOfOtherRequest,
     /// The session token cannot be used. No effect.
     #[error("consistency.session_token: {problem}")]
     SessionToken {
@@ -458,24 +458,13 @@ impl GatewayError {
         Self::Internal { what: what.into(), effect: Effect::None }
     }
 
-    /// Whether a newer catalog may accept the request. An intact page token may come from an index or a recovery that this node
-    /// has missed. An error about the cluster version names the command that raises it.
-    pub(crate) fn may_be_stale_catalog(&self) -> bool {
-        let remedy = match self {
-            Self::PageToken { problem } => return *problem == OTHER_REQUEST,
-            Self::Field { problem, .. } => problem.as_str(),
-            Self::NotImplemented { alternative, .. } => alternative,
-            _ => return false,
-        };
-        remedy.contains("`quorate upgrade finish`")
-    }
-
     /// The gRPC code.
     pub fn code(&self) -> Code {
         match self {
-            Self::Field { .. } | Self::PageToken { .. } | Self::SessionToken { .. } => {
-                Code::InvalidArgument
-            }
+            Self::Field { .. }
+            | Self::PageToken { .. }
+            | Self::PageTokenOfOtherRequest
+            | Self::SessionToken { .. } => Code::InvalidArgument,
             Self::KeyspaceNotFound { .. }
             | Self::IndexNotFound { .. }
             | Self::LeaseNotFound { .. } => Code::NotFound,
@@ -484,7 +473,6 @@ impl GatewayError {
             }
             Self::LevelNotServed { .. }
             | Self::CompareFailed { .. }
-            | Self::RangesSpanned { .. }
             | Self::NoHistory { .. }
             | Self::BelowWindow { .. }
             | Self::RequestIdReused
@@ -539,14 +527,13 @@ impl GatewayError {
             Self::LevelNotServed { .. } => Reason::LevelNotServed,
             Self::NotImplemented { .. } => Reason::NotImplemented,
             Self::CompareFailed { .. } => Reason::CompareFailed,
-            Self::RangesSpanned { .. } => Reason::RangesSpanned,
             Self::RevisionCollected { .. }
             | Self::ResultCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
             | Self::NoHistory { .. } => Reason::RevisionCollected,
             Self::RevisionFuture { .. } => Reason::RevisionFuture,
-            Self::PageToken { .. } => Reason::PageTokenMismatch,
+            Self::PageToken { .. } | Self::PageTokenOfOtherRequest => Reason::PageTokenMismatch,
             Self::SessionToken { .. } => Reason::TokenInvalid,
             Self::CatalogUnknown | Self::Restoring(_) | Self::NoLeader { .. } => Reason::NoLeader,
             Self::NoMajority { .. } => Reason::NoMajority,
@@ -612,13 +599,13 @@ impl GatewayError {
             | Self::LevelNotServed { .. }
             | Self::NotImplemented { .. }
             | Self::CompareFailed { .. }
-            | Self::RangesSpanned { .. }
             | Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
             | Self::NoHistory { .. }
             | Self::RevisionFuture { .. }
             | Self::PageToken { .. }
+            | Self::PageTokenOfOtherRequest
             | Self::SessionToken { .. }
             | Self::NoLeader { .. }
             | Self::NoMajority { .. }
@@ -671,6 +658,10 @@ impl GatewayError {
                 put("field", "page_token".to_owned());
                 put("problem", (*problem).to_owned());
             }
+            Self::PageTokenOfOtherRequest => {
+                put("field", "page_token".to_owned());
+                put("problem", OTHER_REQUEST.to_owned());
+            }
             Self::SessionToken { problem } => {
                 put("field", "consistency.session_token".to_owned());
                 put("problem", (*problem).to_owned());
@@ -688,7 +679,6 @@ impl GatewayError {
                 put("revision", current.to_string());
             }
             Self::NoCpuTime => put("resource", "cpu".to_owned()),
-            Self::RangesSpanned { ranges } => put("ranges", format_ids(ranges)),
             Self::ResultCollected { at } => put("revision", at.to_string()),
             Self::RevisionCollected { at, floor } => {
                 put("revision", at.to_string());

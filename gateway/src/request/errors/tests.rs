@@ -77,8 +77,9 @@ fn a_failed_precondition_names_what_failed() {
 
 #[test]
 fn long_lists_are_truncated() {
-    let error = GatewayError::RangesSpanned { ranges: (1..100).map(RangeId).collect() };
-    assert!(error.to_string().ends_with("16, …"));
+    let error =
+        GatewayError::NoMajority { range: RangeId(1), missing: (1..100).map(NodeId).collect() };
+    assert!(error.to_string().contains("16, …"));
 }
 
 /// Clients do not retry `INTERNAL`, although every other node would serve the request.

@@ -7,14 +7,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::splits::MIXED_SPLITS_VERSION;
-use quorate_cluster::version::{RESERVED_SPACE_VERSION, TRANSACTIONS_VERSION};
 use quorate_proto::internal::{Transaction, command};
 use quorate_proto::v1;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::{Group, RaftNode};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
+use quorate_types::{Effect, ReadLevel, Revision, boxed_future};
 
 use self::two_phase::{CrossRangeTxn, Part, forwarded_request, parts};
 use crate::causality::Causality;
@@ -81,10 +79,6 @@ impl Transactions {
         if let Some(forwarded) = context.forwarded.filter(|forwarded| forwarded.range != home.id) {
             return Err(GatewayError::RangeMoved { range: forwarded.range });
         }
-        if !others.is_empty() && !self.supports_cross_range_txns(keyspace) {
-            let ranges = ranges.iter().map(|range| range.id).collect();
-            return Err(GatewayError::RangesSpanned { ranges });
-        }
         let mut write = Write {
             range: home,
             key: Bytes::new(),
@@ -105,18 +99,6 @@ impl Transactions {
         self.strong
             .commit_write(&write, operation, respond, || forwarded_request(request, &write))
             .await
-    }
-
-    /// Whether keys of a transaction may lie in several ranges of a keyspace.
-    fn supports_cross_range_txns(&self, keyspace: &KeyspaceView) -> bool {
-        let options = &keyspace.options;
-        let needed = match options.mode {
-            Mode::Eventual => return false,
-            _ if options.quota_bytes.is_some() => RESERVED_SPACE_VERSION,
-            Mode::Strong => TRANSACTIONS_VERSION,
-            Mode::Mixed => MIXED_SPLITS_VERSION,
-        };
-        self.node.catalog().cluster_version() >= needed
     }
 
     async fn route_two_phase(
