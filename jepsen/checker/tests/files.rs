@@ -30,6 +30,16 @@ const INVOKE: &str = "{:process 0 :type :invoke :f :write :value 1}\n";
 const OK: &str = "{:process 0 :type :ok :f :write :value 1}\n";
 
 #[test]
+fn a_levels_history_with_a_retired_field_is_read() {
+    let call = r#"{"operation":"get","start_ns":1,"end_ns":2,"before_upgrade":false}"#;
+    let event = |kind| format!(r#"{{"process":0,"type":"{kind}","f":"get","value":{call}}}"#);
+    let history = ["invoke", "ok"].map(event).join("\n");
+    let stream = operations(history.as_bytes(), Path::new("h.jsonl"));
+    let report = check(stream, Model::Levels, &Options::default(), &mut Budget::unbounded());
+    assert!(report.is_ok(), "{:?}", report.err());
+}
+
+#[test]
 fn all_formats_are_read() {
     let json = r#"{"process":0,"type":"invoke","f":"write","value":1,"time":5,"index":0}
 {"process":0,"type":"ok","f":"write","value":1,"time":6,"index":1}"#;

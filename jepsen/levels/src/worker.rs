@@ -50,10 +50,6 @@ pub trait Harness: Send + Sync {
     fn connect(&self, nodes: &[u64]) -> Client;
     /// The current period of the cluster's health.
     fn period(&self) -> Period;
-    /// Whether all nodes use the current cluster version.
-    fn is_upgraded(&self) -> bool {
-        true
-    }
     /// The faults that the next writes should get.
     fn client_faults(&self) -> ClientFaults {
         ClientFaults::default()
@@ -132,7 +128,6 @@ impl Worker {
         let (session, token) = session.unzip();
         let (started, period) = (Instant::now(), self.harness.period());
         let mut call = Call { session, start_ns: workload.now_ns(), ..request.invocation() };
-        call.before_upgrade = !self.harness.is_upgraded();
         self.harness.begin(&call);
         let pending = Box::pin(request.send(&client, token.unwrap_or_default(), &mut call));
         let result = self.harness.send(pending, request.hold).await;

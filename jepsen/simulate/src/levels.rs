@@ -11,7 +11,6 @@ use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientOptions, simulate_in_thread};
 use quorate_cluster::transport::FaultRates;
-use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_jepsen::Budget;
 use quorate_jepsen::levels::{Call, Health, Period, violations};
 use quorate_levels::{ClientFaults, HISTORY, Harness, Keyspace, PendingCall, Worker, Workload};
@@ -29,7 +28,6 @@ use crate::node::node_id;
 use crate::path_races;
 use crate::plan::one_of;
 use crate::situations::Situation;
-use crate::upgrade::finish_upgrade;
 use crate::world::SharedWorld;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -52,8 +50,6 @@ const BURST_TIME_MAX: Duration = Duration::from_secs(2);
 const RESIZE_PERIOD: u64 = 8;
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The operator begins to finish an upgrade within this time after the first fault.
-const UPGRADE_DELAY_MAX: Duration = Duration::from_secs(2);
 const FLAPPING_TIME: Duration = Duration::from_secs(6);
 /// The number of concurrent writes whose attempts are separated on purpose.
 const SEPARATED_WRITES: usize = 12;
@@ -100,10 +96,6 @@ impl Harness for WorkerHarness {
 
     fn period(&self) -> Period {
         *self.cluster.period.lock()
-    }
-
-    fn is_upgraded(&self) -> bool {
-        self.cluster.world.was_upgraded(Instant::now())
     }
 
     fn client_faults(&self) -> ClientFaults {
@@ -190,15 +182,11 @@ impl Run {
         self.heal().await?;
         let settings = self.world.plan.settings.clone();
         let client = connect(&self.cluster.nodes(), PREPARE_TIMEOUT);
-        let is_upgraded = |at| {
-            self.world
-                .process(at)
-                .is_some_and(|it| it.raft.catalog().cluster_version() == CLUSTER_VERSION)
-        };
+        let has_catalog =
+            |at| self.world.process(at).is_some_and(|it| it.raft.catalog().epoch() > 0);
+        let all_have_catalog = || self.world.all().all(has_catalog);
         self.world
-            .eventually("all nodes use the newest cluster version", PREPARE_TIMEOUT, || {
-                settings.upgrades || self.world.all().all(is_upgraded)
-            })
+            .eventually("all nodes have a catalog", PREPARE_TIMEOUT, all_have_catalog)
             .await?;
         let prepared = self.workload.prepare(&client).await;
         prepared.map_err(|error| format!("failed to prepare the workload: {}", chain(&error)))?;
@@ -213,9 +201,6 @@ impl Run {
         }
         let node = self.rng.below(self.world.len() as u64) as usize;
         self.world.count_fault();
-        if settings.upgrades {
-            tokio::spawn(finish_upgrade(self.world.clone(), UPGRADE_DELAY_MAX));
-        }
         match self.rng.below(8) {
             _ if self.world.plan.seed % RESIZE_PERIOD == 1 => self.resize().await?,
             0 => self.idle_then_minority(node).await,
@@ -243,8 +228,6 @@ impl Run {
         } else {
             self.burst().await;
         }
-        let is_upgraded = || self.world.was_upgraded(Instant::now());
-        self.world.eventually("the upgrade has finished", PREPARE_TIMEOUT, is_upgraded).await?;
         tokio::time::sleep_until(healed + CONVERGENCE_TIME).await;
         // Until then, writes also count a stand-in for a node that has been flapping.
         let world = &self.world;

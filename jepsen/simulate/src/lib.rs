@@ -57,7 +57,6 @@ mod story_commands;
 mod summary;
 mod topology;
 mod trace;
-mod upgrade;
 mod workload;
 mod world;
 mod wrong_clocks;

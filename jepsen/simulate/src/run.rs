@@ -22,7 +22,6 @@ use crate::plan::{Family, Plan};
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
-use crate::upgrade::finish_upgrade;
 use crate::workload::Workers;
 use crate::world::{SharedWorld, World};
 
@@ -233,10 +232,6 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     let faults = plan.faults.iter();
     let faults = faults.map(|fault| tokio::spawn(inject(world.clone(), *fault)));
     let faults: Vec<_> = faults.collect();
-    let upgrade = plan
-        .settings
-        .upgrades
-        .then(|| tokio::spawn(finish_upgrade(world.clone(), plan.time * 3 / 4)));
     start_clients(plan, workers);
     tokio::time::sleep(plan.time).await;
     faults.iter().for_each(tokio::task::JoinHandle::abort);
@@ -263,7 +258,6 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     }
     await_recovery(world).await;
     // It cannot finish without a node that stays down.
-    upgrade.iter().for_each(tokio::task::JoinHandle::abort);
     if plan.settings.interrupts_idle_cluster && world.can_take_more_faults() {
         interrupt_idle_cluster(world).await;
     }

@@ -83,8 +83,6 @@ pub struct Settings {
     pub loses_responses: bool,
     /// Whether some clients have wrong wall clocks.
     pub has_wrong_client_clocks: bool,
-    /// Whether the cluster starts at the previous cluster version, and is upgraded during the run.
-    pub upgrades: bool,
     /// Whether range leaders are interrupted often and briefly.
     pub flaps: bool,
     /// Whether eventual requests take the Dynamo path on healthy ranges too.
@@ -193,7 +191,6 @@ pub const SETTINGS: &[Setting] = &[
     setting!("late-attempts", flag holds_attempts, WITH_CLIENTS, |it| it.write_fault(25)),
     setting!("lost-responses", flag loses_responses, WITH_CLIENTS, |it| it.write_fault(25)),
     setting!("client-clocks", flag has_wrong_client_clocks, WITH_CLIENTS, |it| it.write_fault(20)),
-    setting!("upgrade", flag upgrades, WITH_CLIENTS, |it| it.write_fault(12)),
     setting!("flapping", flag flaps, WITH_CLIENTS, |it| it.write_fault(15)),
     setting!("fallback", flag forces_fallback, ANY, |it| it.write_fault(10)),
     setting!("link-bytes-per-second", number link_bytes_per_second, (0, 1 << 40), 0, ANY, Draw::bandwidth),

@@ -16,7 +16,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::transport::{DeliveryEvent, FaultRates};
-use quorate_cluster::version::REGIONS_VERSION;
 use quorate_eventual::EventualOptions;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
@@ -32,7 +31,7 @@ use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
 use crate::known_failures::{self, KNOWN_FAILURES};
 use crate::milestones::Milestones;
-use crate::node::{NodeOptions, NodeSettings, Process, node_id, node_index};
+use crate::node::{NodeOptions, NodeSettings, node_id, node_index};
 use crate::plan::Plan;
 use crate::receipts::Ledger;
 use crate::settings::Settings;
@@ -83,8 +82,6 @@ pub(crate) struct World {
     pub(crate) inconclusive: Mutex<Vec<String>>,
     /// The node that is permanently lost. It also counts as corrupt.
     pub(crate) lost: OnceLock<usize>,
-    /// When all nodes had finished the upgrade, in a run that has one.
-    pub(crate) upgraded_at: OnceLock<Instant>,
     /// When the last attempt that a load balancer has held will have ended.
     pub(crate) held_until: Mutex<Option<Instant>>,
     pub(crate) milestones: Arc<Milestones>,
@@ -210,7 +207,6 @@ impl World {
             causes: Causes::default(),
             exemptions: Mutex::default(),
             lost: OnceLock::new(),
-            upgraded_at: OnceLock::new(),
             held_until: Mutex::default(),
             inconclusive: Mutex::default(),
             milestones,
@@ -225,9 +221,6 @@ impl World {
         for at in world.all() {
             world.restart(at).await;
         }
-        if world.plan.settings.upgrades {
-            world.start_at_previous_version().await?;
-        }
         world.create_keyspaces().await?;
         world.monitor_conditions();
         Ok(world)
@@ -235,9 +228,6 @@ impl World {
 
     async fn create_keyspaces(&self) -> Result<(), String> {
         self.await_keyspace(DEFAULT_KEYSPACE).await?;
-        let is_known = |it: Process| it.raft.catalog().cluster_version() >= REGIONS_VERSION;
-        let has_version = || self.process(0).is_some_and(is_known);
-        self.eventually("the cluster supports all options", READY_TIMEOUT, has_version).await?;
         for work in &self.plan.workloads {
             let name = work.keyspace();
             if self.process(0).is_some_and(|it| it.raft.catalog().keyspace(name).is_some()) {

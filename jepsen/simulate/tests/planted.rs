@@ -106,7 +106,7 @@ searches! {
     model_index_lags: IndexAfterValue in "network model" => "model: misread",
     model_page_border_lost: LoseBorderRow in "network model" => "model: misread",
     levels_unseen_value_replaced: TentativeAsPut in "levels" => "no write was allowed to replace",
-    levels_context_ignored: LogIgnoresContexts in "levels upgrade=0" => "no write was allowed to replace",
+    levels_context_ignored: LogIgnoresContexts in "levels" => "no write was allowed to replace",
     trust_any_process: TrustAnyProcess in "accidents" => "",
     serve_without_membership: ServeWithoutMembership in "accidents" => "",
     discard_last_copy: DiscardLastCopy in "accidents nodes=5" => "",
@@ -118,7 +118,7 @@ searches! {
     hint_revives_collected: ReviveCollected in "crashes siblings nodes=4 clients=6 seconds=6 replication=3" if stops_two_nodes_in_turn => "",
     // Two transactions must interleave their steps: many clients use few keys, each in its own range.
     unreserved_compare_keys: ReserveOnlyWrites in "calm transactions clients=16 seconds=2 ranges=8 keys=6 pause-millis=10" => "a cycle",
-    duplicate_kept: DuplicatesKept in "levels clients=1 fallback=0 upgrade=0 flapping=0 lost-responses=1 late-attempts=1" => "",
+    duplicate_kept: DuplicatesKept in "levels clients=1 fallback=0 flapping=0 lost-responses=1 late-attempts=1" => "",
     // The switch between the log and the overlays.
     log_tail_ignored: LogTailIgnored in "levels clients=1" if only_flaps => "",
     overlay_marks_ignored: OverlayMarksIgnored in "levels clients=1" if only_flaps => "",
@@ -146,7 +146,7 @@ searches! {
 /// Whether `levels` has its episodes of flapping, and no others that are optional.
 fn only_flaps(plan: &Plan) -> bool {
     let it = &plan.settings;
-    it.flaps && !(it.forces_fallback || it.upgrades || it.loses_responses || it.holds_attempts)
+    it.flaps && !(it.forces_fallback || it.loses_responses || it.holds_attempts)
 }
 
 /// Whether the plan writes large values, and has the memory for several at once.

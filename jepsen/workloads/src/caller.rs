@@ -23,10 +23,6 @@ pub trait Harness: Send + Sync {
     fn connect(&self, nodes: &[usize]) -> Client;
     /// Whether those clients retry failed attempts.
     fn retries(&self) -> bool;
-    /// Whether all nodes use the current cluster version.
-    fn is_upgraded(&self) -> bool {
-        true
-    }
     /// Scales a timeout that suits ordinary hardware to the cluster's.
     fn scaled(&self, timeout: Duration) -> Duration {
         timeout

@@ -61,7 +61,7 @@ pub struct WatchSettings {
     pub by_key: bool,
     /// Per-range watchers check the order within a range. The parts of a merged range catch up one after another.
     pub checks_range_order: bool,
-    /// Other watchers check the order across ranges, which release 0.3.0 does not keep.
+    /// Other watchers check the order across ranges.
     pub checks_total_order: bool,
 }
 

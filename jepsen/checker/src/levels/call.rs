@@ -148,8 +148,6 @@ pub struct Call {
     pub lost_ns: Option<u64>,
     /// The network held the first attempt, and may have delivered it after the call had returned.
     pub held: bool,
-    /// The call began before all nodes had finished the upgrade to cluster version 11.
-    pub before_upgrade: bool,
     /// The write was sent more than once.
     pub retried: bool,
     /// The period that contains the whole call. The default if there is none.
@@ -205,16 +203,6 @@ impl Call {
         self.period.health == Health::Healthy && !self.held
     }
 
-    /// Whether the copies of the write may stay independent values, as they can before cluster version 11.
-    pub(super) fn may_stay_duplicated(&self) -> bool {
-        self.before_upgrade && !self.applies_once() && !self.is_undisturbed()
-    }
-
-    /// Whether the write may replace values outside its context, as the log does before cluster version 11.
-    pub(super) fn may_ignore_context(&self) -> bool {
-        self.before_upgrade && self.ladder == "linearizable"
-    }
-
     /// An index query without a snapshot may miss a key whose term changes, or return it twice.
     pub(super) fn is_atomic(&self) -> bool {
         self.operation != "query" || self.log_revision().is_some()
@@ -247,7 +235,6 @@ impl fmt::Display for Call {
             self.pinned_to.map(|it| format!("through node {it}")),
             self.lost_ns.map(|it| format!("response lost at {:.3} s", seconds(it))),
             self.held.then(|| "first attempt held".to_owned()),
-            self.before_upgrade.then(|| "before the upgrade".to_owned()),
             self.retried.then(|| "retried".to_owned()),
             self.level.map(|it| format!("served as {it:?} by node {}", self.node)),
             (!self.fallback.is_empty()).then(|| format!("fallback `{}`", self.fallback)),

@@ -76,7 +76,12 @@ impl Checker for Levels {
     fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let is_pending = operation.completed.is_none();
         let value = if is_pending { &operation.input } else { &operation.output };
-        let mut call: Call = serde_json::from_value(to_json(value))
+        let mut value = to_json(value);
+        // Stored histories can have this field, which has no meaning any more.
+        if let Some(fields) = value.as_object_mut() {
+            fields.remove("before_upgrade");
+        }
+        let mut call: Call = serde_json::from_value(value)
             .map_err(|error| ModelMismatch::new(operation, error.to_string()))?;
         if is_pending {
             call.period = Period::default();

@@ -249,16 +249,10 @@ fn only_a_retried_put_may_leave_an_earlier_value() {
 }
 
 #[test]
-fn duplicates_and_ignored_contexts_end_with_the_upgrade() {
-    let duplicate = |before_upgrade| {
-        let retry = Call { retried: true, before_upgrade, ..put(1, One, 1) };
-        broken(&[during(Health::Faulty, retry), get(2, All, &[1, 1])])
-    };
-    assert_eq!([duplicate(true), duplicate(false)], ["", "safe-retry"]);
-    let context = |before_upgrade| {
-        let second = write(2, Linearizable, Some(2), Replaces::Context(Vec::new()));
-        let second = Call { before_upgrade, ladder: "linearizable".to_owned(), ..second };
-        broken(&[put(1, All, 1), second, get(3, All, &[2])])
-    };
-    assert_eq!([context(true), context(false)], ["", "one-copy"]);
+fn duplicates_and_ignored_contexts_are_violations() {
+    let retry = Call { retried: true, ..put(1, One, 1) };
+    assert_eq!(broken(&[during(Health::Faulty, retry), get(2, All, &[1, 1])]), "safe-retry");
+    let second = write(2, Linearizable, Some(2), Replaces::Context(Vec::new()));
+    let second = Call { ladder: "linearizable".to_owned(), ..second };
+    assert_eq!(broken(&[put(1, All, 1), second, get(3, All, &[2])]), "one-copy");
 }

@@ -57,11 +57,6 @@ impl Version<'_> {
         }
     }
 
-    /// Whether this write replaces all copies of `old` once the cluster has converged.
-    fn must_replace_retry(&self, old: &Self) -> bool {
-        !old.call.may_stay_duplicated() && self.must_replace_a_copy(old).is_some()
-    }
-
     /// Whether this write is certain to take effect before `other`, with all its attempts.
     fn is_before(&self, other: &Self) -> bool {
         if self.call.applies_once() || self.call.is_undisturbed() {
@@ -77,8 +72,7 @@ impl Version<'_> {
         let is_in_scope = match &self.write.replaces {
             Replaces::All => true,
             Replaces::Only(values) => old.is_in(values),
-            Replaces::Context(values) if old.is_in(values) => return true,
-            Replaces::Context(_) => self.call.may_ignore_context(),
+            Replaces::Context(values) => return old.is_in(values),
         };
         let revisions = old.call.log_revision().zip(self.call.log_revision());
         is_in_scope
@@ -164,7 +158,7 @@ impl<'a> Response<'a, '_> {
                 let summary = format!("{value} was never written, or its write was rejected");
                 return Some(Violation::new(Guarantee::Durability, summary, &[self.call]));
             };
-            (values[..at].contains(value) && !version.call.may_stay_duplicated()).then(|| {
+            values[..at].contains(value).then(|| {
                 let guarantee = if version.call.is_linearizable() {
                     Guarantee::Linearizable
                 } else {
@@ -182,7 +176,7 @@ impl<'a> Response<'a, '_> {
             let Some(replaced) = new.must_replace(old) else {
                 let is_restored = self.call.period.health == Health::Converged
                     && (new.call.precedes(self.call) || self.shows(new))
-                    && new.must_replace_retry(old);
+                    && new.must_replace_a_copy(old).is_some();
                 let (summary, calls) =
                     ("a retry restored a value", [old.call, new.call, self.call]);
                 return is_restored.then(|| Violation::new(Guarantee::SafeRetry, summary, &calls));
@@ -206,12 +200,8 @@ impl<'a> Response<'a, '_> {
     fn unexplained(&self) -> Vec<&Version<'a>> {
         // A condition is evaluated before its own write.
         let others = self.versions.iter().copied().filter(|it| !ptr::eq(it.call, self.call));
-        // Before cluster version 11, the removal of a duplicate can arrive without the write that caused it.
-        let is_removed_duplicate = |old: &Version<'_>| {
-            old.call.may_stay_duplicated() && self.versions.iter().any(|new| new.may_replace(old))
-        };
-        let (mut explained, mut rest): (Vec<_>, Vec<_>) = others
-            .partition(|it| it.write.value.is_none() || self.shows(it) || is_removed_duplicate(it));
+        let (mut explained, mut rest): (Vec<_>, Vec<_>) =
+            others.partition(|it| it.write.value.is_none() || self.shows(it));
         if self.read.has_more || !self.call.is_atomic() {
             explained.extend(rest.iter().copied());
         }
@@ -253,8 +243,7 @@ impl<'a> Response<'a, '_> {
             return None;
         }
         let first = self.read.values.get(..1)?;
-        let first =
-            self.versions.iter().find(|it| it.is_in(first) && !it.call.may_stay_duplicated())?;
+        let first = self.versions.iter().find(|it| it.is_in(first))?;
         let mut siblings = if self.read.has_more { self.unexplained() } else { Vec::new() };
         siblings.retain(|it| it.visible_to(self.call).is_some());
         siblings.extend(self.versions.iter().copied().filter(|it| self.shows(it)));

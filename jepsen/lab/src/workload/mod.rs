@@ -474,7 +474,7 @@ impl WorkloadKind {
                     resumes_from_positions: is_sound,
                     by_key: has_splits,
                     checks_range_order: is_sound && !has_splits,
-                    checks_total_order: is_sound && !options.nemeses.contains(&Nemesis::Upgrade),
+                    checks_total_order: is_sound,
                 };
                 Arc::new(Watch::new(Keys::new(12, 1_000), settings))
             }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use quorate_cluster::placement::ranges_on_node;
-use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::v1;
 use quorate_raft::{Departure, Redundancy};
+use quorate_server::admin::Administer;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
 use tokio::time::{Instant, sleep, timeout};
@@ -61,11 +61,8 @@ pub(crate) async fn run(world: &SharedWorld) -> u64 {
 
 async fn episodes(world: &SharedWorld) -> Result<u64, String> {
     let mut rng = SeededRng::new(world.plan.execution_seed ^ 0xacc1);
-    let is_upgraded =
-        || world.processes().all(|it| it.raft.catalog().cluster_version() == CLUSTER_VERSION);
-    world
-        .eventually("all nodes use the newest cluster version", READY_TIMEOUT, is_upgraded)
-        .await?;
+    let all_have_catalog = || world.processes().all(|it| it.raft.catalog().epoch() > 0);
+    world.eventually("all nodes have a catalog", READY_TIMEOUT, all_have_catalog).await?;
     let load = Load::prepare(world, rng.next_u64()).await?;
     let mut run = Run { world, load, rng, members: world.all().collect() };
     run.await_health().await?;
@@ -272,8 +269,9 @@ impl Run<'_> {
     async fn recover_ranges(&self, except: &[usize]) -> Result<(), String> {
         let process = self.processes(except).swap_remove(0);
         let request = v1::RecoverRangesRequest { ranges: Vec::new(), confirm: true };
-        let send =
-            |_| process.gateway.admin().recover_ranges(&request, Instant::now() + READY_TIMEOUT);
+        let send = |_| {
+            process.gateway.admin().boxed().recover_ranges(&request, Instant::now() + READY_TIMEOUT)
+        };
         let recovered = self.world.administer(&process, send).await;
         let recovered = recovered.map_err(|error| format!("failed to recover ranges: {error}"))?;
         self.world.trace.line(|| format!("recovered {:?}", recovered.ranges));

@@ -172,8 +172,6 @@ pub(super) struct Call {
     pub(super) leaders_since: u64,
     /// When `await` confirmed its writes.
     pub(super) awaited: Option<u64>,
-    /// Whether all nodes had the current cluster version when it began.
-    pub(super) is_upgraded: bool,
     /// Whether all replicas had converged before it began.
     pub(super) is_final: bool,
     /// The revision at which the log applied a linearizable write. 0: unknown.

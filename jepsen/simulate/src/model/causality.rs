@@ -198,8 +198,7 @@ impl<'a> KeyWrites<'a> {
         if lease.is_some_and(|it| it.revoked < read.start) && read.served == Served::Linearizable {
             return Err(("revoked".into(), format!("{id} outlives the revocation of its lease")));
         }
-        let is_prompt = read.served != Served::Primary && read.is_upgraded;
-        let Some(since) = read.healthy_since.filter(|_| is_prompt) else {
+        let Some(since) = read.healthy_since.filter(|_| read.served != Served::Primary) else {
             return Ok(());
         };
         let is_over = |end: u64| end + error + self.record.expiry_delay_us < read.start;

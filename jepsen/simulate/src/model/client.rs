@@ -9,7 +9,7 @@ use quorate_client::SESSION_BEGIN;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{ClientId, Mode, Reason, RequestId};
 use quorate_workloads::Random;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::Model;
 use super::call::{Call, Id, NEVER, ReadPoint, Served, Write};
@@ -97,11 +97,6 @@ impl Generator {
         *self.random.pick(&self.balancer.nodes)
     }
 
-    /// Whether all nodes have the current cluster version.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.model.world.was_upgraded(Instant::now())
-    }
-
     fn eventual_level(&mut self) -> Level {
         use v1::Copies::{All, One, Quorum};
         // A single copy could be on the disk that gets corrupted.
@@ -154,9 +149,9 @@ impl Generator {
         let is_logged = requested.rungs.iter().all(|it| it.level() == v1::Level::Linearizable);
         let may_retry = match request {
             _ if self.next_timeout.is_some() || !request.is_write() => false,
-            Request::Update(_) => is_logged && self.is_upgraded(),
+            Request::Update(_) => is_logged,
             Request::Delete(ref it) if it.prefix => false,
-            _ => is_logged || self.is_upgraded(),
+            _ => true,
         };
         self.sequence += 1;
         let client = FIRST_CLIENT + self.number;
@@ -165,9 +160,7 @@ impl Generator {
             start: model.now(),
             session: (!requested.session_token.is_empty()).then_some(self.session.0),
             is_fenced: requested.fence,
-            // Before the upgrade, an update takes the eventual path.
-            is_logged: is_logged && (self.is_upgraded() || !matches!(request, Request::Update(_))),
-            is_upgraded: self.is_upgraded(),
+            is_logged,
             is_final: self.is_final,
             ..Call::default()
         };

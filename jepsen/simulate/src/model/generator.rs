@@ -76,8 +76,7 @@ impl Generator {
             Step::Burst => _ = self.batch(keys_below(&key), true).await,
             Step::DeletePrefix => _ = self.delete_prefix(&key).await,
             Step::Compare => _ = self.compare(key).await,
-            Step::Touch if self.is_upgraded() => _ = self.touch(key).await,
-            Step::Touch => {}
+            Step::Touch => _ = self.touch(key).await,
             Step::Lease => _ = self.use_lease(key).await,
             Step::Outcome => _ = self.resolve_outcome(key).await,
             Step::Await => _ = self.await_write(key).await,
@@ -127,7 +126,7 @@ impl Generator {
     /// The absolute expiry of a put that starts now, as a merge sends it. Every other value has one.
     fn absolute_expiry(&self, write: &Write) -> Option<u64> {
         let at = if write.ttl_us == 0 { 0 } else { self.model.now() + write.ttl_us };
-        (write.adds? % 2 == 0 && !write.keeps_ttl && self.is_upgraded()).then_some(at)
+        (write.adds? % 2 == 0 && !write.keeps_ttl).then_some(at)
     }
 
     fn put_or_delete(&mut self, key: String, ttl_ms: u64) -> Write {
@@ -136,16 +135,12 @@ impl Generator {
 
     /// Sends a put or a delete, by default at a random level, and records it.
     async fn write(&mut self, write: Write, ttl_ms: u64, level: Option<Level>) -> Option<Reply> {
-        let mut level = level.unwrap_or_else(|| self.write_level(true));
+        let level = level.unwrap_or_else(|| self.write_level(true));
         let context = match &write.replaces {
             Replaces::Context(_, 0) => Some(Bytes::new()),
             Replaces::Context(..) => self.last_get.take().map(|it| it.context),
             _ => None,
         };
-        // Before the upgrade, the log ignores contexts.
-        if context.is_some() && !self.is_upgraded() {
-            level = Level::Eventual { copies: v1::Copies::Quorum, strict: false };
-        }
         let consistency =
             if context.is_some() { level.to_proto() } else { self.consistency(level) };
         let Write { lease, keeps_ttl: keep_ttl, expires_at, .. } = write;
@@ -320,7 +315,7 @@ impl Generator {
                 ..Default::default()
             })
         } else if other == key || self.random.percent(40) {
-            then[0].keeps_ttl = self.is_upgraded() && self.random.percent(20);
+            then[0].keeps_ttl = self.random.percent(20);
             then[0].expires_at = self.absolute_expiry(&then[0]);
             let (value, expect) = (value_of(then[0].adds?), expect_of(expect));
             let request = v1::CompareAndSetRequest {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_cluster::environment::Clock;
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 use quorate_types::Mode;
 use quorate_workloads::Keys;
 use tokio::time::{Instant, sleep};
@@ -112,7 +113,7 @@ impl Model {
                 v1::CreateIndexRequest { keyspace: workload.keyspace().to_owned(), index };
             let (gateway, deadline) =
                 (world.any_process()?.gateway, Instant::now() + READY_TIMEOUT);
-            if let Err(error) = gateway.boxed().create_index(request, deadline).await {
+            if let Err(error) = gateway.admin().boxed().create_index(request, deadline).await {
                 world.report_violation(format!("failed to create an index: {error}"));
             }
         }
@@ -288,8 +289,7 @@ impl Record {
                 report(key, written.map_or(Ok(()), |it| it.check_not_revived(key, call, parts)));
                 report(key, store.as_ref().map_or(Ok(()), |it| it.check_read(call, key, view)));
             }
-            // Before the upgrade, conditions and quotas see keys as they are stored.
-            if let Some(store) = store.as_ref().filter(|_| call.revision > 0 && call.is_upgraded)
+            if let Some(store) = store.as_ref().filter(|_| call.revision > 0)
                 && let Err((key, problem)) = store.check_write(call)
             {
                 report(&key, Err(problem));

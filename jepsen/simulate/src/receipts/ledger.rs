@@ -238,12 +238,7 @@ impl World {
             }
             _ => return Sight::Until(vec![Instant::now(); self.len()]),
         };
-        let is_linearizable = receipt.level.is_some_and(|it| it.level() == v1::Level::Linearizable);
         match context {
-            // Before cluster version 11, the log ignores contexts.
-            Some(_) if is_linearizable && !self.was_upgraded(exchange.first_started()) => {
-                Sight::Until(vec![Instant::now(); self.len()])
-            }
             Some(context) if context.is_empty() => Sight::Nothing,
             Some(_) => Sight::Until(vec![exchange.started; self.len()]),
             // The gateway may have sent it to a second coordinator.

@@ -1,7 +1,6 @@
-//! Scripts of requests at a node that lacks data, a split or an upgrade, or whose disk is slow or full.
+//! Scripts of requests at a node that lacks data or a split, or whose disk is slow or full.
 
-use quorate_cluster::catalog::next_epoch;
-use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, SETTING_VERSION, TOUCH_VERSION};
+use quorate_server::admin::Administer;
 
 use super::*;
 
@@ -26,19 +25,6 @@ impl Cluster {
             other => matches!(other, Body::Snapshot(_) | Body::VoteResponse(_)),
         };
         self.network.lose_matching(node_id(at), is_lost, 6 * TIMEOUT);
-    }
-
-    /// Sets the cluster version, and keeps it from rising by itself.
-    async fn set_version(&self, version: ClusterVersion) {
-        let raft = self.process(0).unwrap().raft;
-        let updated = raft.update_catalog(Instant::now() + TIMEOUT, |base| {
-            let mut next = next_epoch(base);
-            for setting in [SETTING_VERSION, crate::upgrade::SETTING_BOOTSTRAP_VERSION] {
-                next.settings.insert(setting.to_owned(), version.to_string());
-            }
-            Ok(next)
-        });
-        updated.await.unwrap();
     }
 }
 
@@ -84,7 +70,7 @@ fn initial_replica_without_entries_serves_stale_reads_once_it_is_alone() {
         sleep(DETECTION_TIME).await;
         let (gateway, keyspace) = (world.process(0).unwrap().gateway, Workload::Quota.keyspace());
         let request = Workload::Quota.create_request(&world.plan);
-        gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
+        gateway.admin().boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
         let put = Request::Put(put_request(keyspace, 0, 1, Level::Linearizable));
         // Node 3 may be the first candidate, which delays the election.
         world.serve(0, 2 * TIMEOUT, put).await.unwrap();
@@ -145,31 +131,6 @@ fn node_that_missed_the_end_of_a_split_does_not_call_a_handle_invalid() {
     });
 }
 
-/// The error was final, and asked for an upgrade that had finished (`gateway/src/operations/retries.rs`).
-#[test]
-fn node_that_missed_an_upgrade_does_not_refuse_its_features() {
-    script(plan(3, Workload::Registers), async |world| {
-        world.put(0, 0, 1).await;
-        world.set_version(ClusterVersion(TOUCH_VERSION.0 - 1)).await;
-        sleep(DETECTION_TIME).await;
-        let touch = Request::Touch(v1::TouchRequest {
-            keyspace: world.keyspace().to_owned(),
-            key: encode_key(0),
-            ttl_ms: 60_000,
-            ..v1::TouchRequest::default()
-        });
-        let mut process = world.process(2).unwrap();
-        let mut reason = async || process.serve(touch.clone(), TIMEOUT).await?.err()?.reason();
-        assert_eq!(reason().await, Some(Reason::FieldInvalid));
-        world.isolate(2);
-        world.set_version(CLUSTER_VERSION).await;
-        assert_eq!(reason().await, Some(Reason::NoLeader));
-        world.network.heal();
-        sleep(DETECTION_TIME).await;
-        assert_eq!(reason().await, None);
-    });
-}
-
 /// The voters had no members, so they never campaigned (`raft/src/node/initial_members.rs`).
 #[test]
 fn new_range_elects_a_leader_after_its_first_candidate_has_failed() {
@@ -181,7 +142,7 @@ fn new_range_elects_a_leader_after_its_first_candidate_has_failed() {
         }
         let gateway = world.process(0).unwrap().gateway;
         let request = Workload::Quota.create_request(&world.plan);
-        let created = gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT);
+        let created = gateway.admin().boxed().create_keyspace(request, Instant::now() + TIMEOUT);
         _ = tokio::time::timeout(Duration::from_millis(500), created).await;
         let range = raft.catalog().keyspace(keyspace).unwrap().ranges[0].clone();
         let nodes = Vec::from_iter(range.replicas.iter().copied().map(node_index));

@@ -6,7 +6,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientOptions};
 use quorate_workloads::{CallOutcome, Event, Harness, Random};
-use tokio::time::Instant;
 
 use crate::client_faults::ClockError;
 use crate::history::Recorder;
@@ -54,10 +53,6 @@ impl Harness for SimulatedHarness {
 
     fn retries(&self) -> bool {
         self.retries
-    }
-
-    fn is_upgraded(&self) -> bool {
-        self.world.was_upgraded(Instant::now())
     }
 
     fn scaled(&self, timeout: Duration) -> Duration {

@@ -212,13 +212,12 @@ impl Workload {
         )
     }
 
-    /// Whether clients retry its eventual writes, which is safe only from cluster version 11 on.
+    /// Whether clients retry its eventual writes.
     pub(crate) fn checks_eventual_retries(self, settings: &Settings) -> bool {
         self == Workload::Siblings
             && (settings.holds_attempts
                 || settings.loses_responses
                 || settings.has_wrong_client_clocks)
-            && !settings.upgrades
     }
 
     /// Whether its clients split ranges.

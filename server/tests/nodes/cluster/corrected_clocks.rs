@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use quorate_cluster::environment::Clock;
-use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal::Command;
 use quorate_proto::v1;
 use quorate_types::Reason;
 use quorate_types::causal::Update;
 use tokio::time::sleep;
 
-use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::watches::{start_watch, watch};
 use crate::cluster::world::{TestCluster, deadline, with_cluster};
 use crate::requests::{Leveled, get, op_put, put, scan, strong, txn, update, with_policy};
@@ -175,34 +173,6 @@ fn a_later_watch_reports_a_value_that_a_get_returned_during_a_small_lead() {
 }
 
 #[test]
-fn a_watch_hides_a_value_that_had_expired_when_it_was_absorbed_before_the_upgrade() {
-    with_cluster(425, |world| async move {
-        world.await_current_version().await;
-        set_cluster_version(&world, ClusterVersion(11)).await;
-        sleep(SECOND).await;
-        world.create("old", with_policy("mixed", "siblings")).await;
-        world.await_filled("old").await;
-        let (leader, [isolated, _]) = world.followers("old", "k").await;
-        let from_revision = world.call(leader, put("old", "other", "")).await.revision;
-        world.isolate(isolated);
-        world.call(isolated, put_with_ttl("old", "k", SECOND).at("eventual:one")).await;
-        sleep(SECOND * 2).await;
-        world.network.heal();
-        sleep(10 * SECOND).await;
-        let last = world.call(leader, put("old", "k", "last")).await.revision;
-
-        for version in [ClusterVersion(11), CLUSTER_VERSION] {
-            set_cluster_version(&world, version).await;
-            sleep(3 * SECOND).await;
-            let request = v1::WatchRequest { from_revision, ..watch("old", "k") };
-            let mut events = start_watch(&world, leader, request).await.events_until(last).await;
-            events.retain(|event| event.contains('='));
-            assert_eq!(events, ["k=last"], "version {version}");
-        }
-    });
-}
-
-#[test]
 fn values_written_while_all_clocks_are_wrong_get_their_ttl() {
     for years in [1, -1] {
         with_cluster(422, |world| async move {
@@ -220,24 +190,15 @@ fn values_written_while_all_clocks_are_wrong_get_their_ttl() {
 }
 
 #[test]
-fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
+fn a_range_that_is_ahead_keeps_scans_transactions_and_history() {
     with_cluster(423, |world| async move {
         world.create("parts", strong("hash(4)")).await;
         let first = world.put(0, "parts", "k", "1").await.revision;
         world.put(0, "parts", "k", "2").await;
-        set_cluster_version(&world, ClusterVersion(9)).await;
-        sleep(SECOND).await;
         move_range_ahead(&world, "parts").await;
         let scan = |at| scan("parts", "").at(at);
-        let error = world.request(0, scan("linearizable")).await.unwrap_err();
-        assert_eq!(error.reason(), Some(Reason::RevisionFuture));
-        let alarm = async || world.nodes[0].local_report(false, "").await.node.unwrap().trouble;
-        sleep(4 * SECOND).await;
-        assert!(alarm().await.contains("upgrade finish"));
-
-        set_cluster_version(&world, CLUSTER_VERSION).await;
-        sleep(SECOND).await;
-        assert_eq!(alarm().await, "");
+        sleep(5 * SECOND).await;
+        assert_eq!(world.nodes[0].local_report(false, "").await.node.unwrap().trouble, "");
         let puts = ["a", "b", "c", "d", "k"].map(|key| op_put(key, "3"));
         let request = txn("parts", puts.to_vec());
         world.call(0, request).await;

@@ -1,6 +1,5 @@
 //! Watches, outcomes and sessions after more splits and merges than the catalog records.
 
-use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::v1::outcome_response::State;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
@@ -10,15 +9,13 @@ use crate::cluster::merges::merge;
 use crate::cluster::session_splits::{CONVERGENCE, Client};
 use crate::cluster::splits::{KEYSPACE, await_settled, put_with_id, ranges, split};
 use crate::cluster::watches::{resume, start_watch, watch};
-use crate::cluster::world::{eventually, strong, with_cluster};
+use crate::cluster::world::{strong, with_cluster};
 use crate::requests::{mixed, sorted_values};
 
 #[test]
 #[ignore = "extended"]
 fn watches_and_outcomes_outlive_the_recorded_lineage() {
     with_cluster(410, async |world| {
-        let version = || world.nodes[1].catalog().cluster_version();
-        eventually("the version is raised", || version() == CLUSTER_VERSION).await;
         let options = v1::KeyspaceOptions { history_ms: Some(3_600_000), ..strong("ordered") };
         world.create(KEYSPACE, options).await;
         let request = watch(KEYSPACE, "");

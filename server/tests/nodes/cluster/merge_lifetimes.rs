@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_cluster::version::ClusterVersion;
 use quorate_proto::v1::{self, expect::State};
 use quorate_types::Effect;
 use tokio::time::sleep;
 
-use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
     Leveled, ONE, compare_and_set, get, in_mode, lease_grant, mixed, put, sorted_values,
@@ -68,24 +66,17 @@ fn a_put_whose_expiry_has_passed_leaves_no_value() {
 }
 
 #[test]
-fn a_compare_and_set_keeps_the_expiry_and_nearly_so_before_the_upgrade() {
+fn a_compare_and_set_keeps_the_expiry() {
     with_cluster(3, async |world| {
         world.create("strong", in_mode("strong")).await;
         let at = world.call(0, put("strong", "k", "v")).await.revision + 60_000_000;
         let swap = compare_and_set("strong", "k", State::Present(true), "v");
         let swap = v1::CompareAndSetRequest { expires_at: Some(at), ttl_ms: 500_000, ..swap };
-        let mut delays_us = Vec::new();
-        for version in [12, 11] {
-            set_cluster_version(&world, ClusterVersion(version)).await;
-            for node in 0..4 {
-                sleep(Duration::from_secs(1)).await;
-                assert!(world.call(node, swap.clone()).await.succeeded);
-                let expiry = expiry(&world, "strong", "linearizable").await.unwrap();
-                delays_us.push(expiry.abs_diff(at));
-            }
+        for node in 0..4 {
+            sleep(Duration::from_secs(1)).await;
+            assert!(world.call(node, swap.clone()).await.succeeded);
+            assert_eq!(expiry(&world, "strong", "linearizable").await, Some(at));
         }
-        assert_eq!(delays_us[..4], [0; 4]);
-        assert!(delays_us.iter().all(|delay| *delay < 50_000), "{delays_us:?}");
     });
 }
 

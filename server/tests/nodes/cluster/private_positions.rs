@@ -2,13 +2,11 @@
 
 use bytes::Bytes;
 use quorate_cluster::catalog::next_epoch;
-use quorate_cluster::version::ClusterVersion;
 use quorate_proto::v1;
 use quorate_types::limits::BATCH_OPERATIONS_MAX;
 
 use crate::cluster::indexes::{build, by_town, in_town, query, query_all};
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TestCluster, deadline, with_cluster};
 use crate::requests::{batch, delete, op_put, strong};
 
@@ -35,6 +33,14 @@ fn query_tokens_hide_the_entries_of_other_keys() {
         world.put(0, KEYSPACE, "own/1", &in_town("a")).await;
         world.put(0, KEYSPACE, "own/2", &in_town("z")).await;
         put_many(&world, "other/", 4_200).await;
+        let request = v1::QueryRequest {
+            prefix: "own/".into(),
+            limit: 1,
+            ..query(KEYSPACE, "", "linearizable")
+        };
+        let first_token = async || world.call(0, request.clone()).await.next_page_token;
+        // Without access control, the token shows where the page ends.
+        let plain = first_token().await;
         // Access control without a key in the catalog, as release 2 leaves it if no user has a password.
         let enabled = world.nodes[0].update_catalog(deadline(), |base| {
             let mut next = next_epoch(base);
@@ -42,18 +48,8 @@ fn query_tokens_hide_the_entries_of_other_keys() {
             Ok(next)
         });
         enabled.await.unwrap();
-        let request = v1::QueryRequest {
-            prefix: "own/".into(),
-            limit: 1,
-            ..query(KEYSPACE, "", "linearizable")
-        };
-        let first_token = async || world.call(0, request.clone()).await.next_page_token;
         let encrypted = first_token().await;
-        // Older nodes must be able to read the token, which shows where the page ends.
-        set_cluster_version(&world, ClusterVersion(8)).await;
-        let plain = first_token().await;
         assert!(reveals_secret(&plain) && !reveals_secret(&encrypted));
-        world.gateways[0].admin().finish_upgrade(deadline()).await.unwrap();
         for page_token in [encrypted, plain] {
             let rest = v1::QueryRequest { page_token, ..request.clone() };
 

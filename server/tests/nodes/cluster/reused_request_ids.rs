@@ -1,14 +1,12 @@
 //! A request ID that is reused for a different write is rejected; a retry never is.
 
-use quorate_cluster::version::{CLUSTER_VERSION, REGIONS_VERSION};
 use quorate_proto::v1::{self, pipeline_response::Response};
 use quorate_types::causal::Update;
 use quorate_types::{Effect, Reason};
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, await_settled, split};
-use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::{TestCluster, eventually, with_cluster};
+use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
     Call, LINEARIZABLE, Leveled, ONE, Retryable, batch, lease_grant, mixed, op_put, put, strong,
     txn, update,
@@ -150,21 +148,5 @@ fn an_identical_increment_of_another_process_is_not_taken_for_a_retry() {
         world.call(node, increment(first)).await;
         assert_rejected(&world, node, increment(second)).await;
         assert_replayed(&world, node, increment(first)).await;
-    });
-}
-
-/// Replicas of the previous release ignore digests, and all replicas must apply an entry alike.
-#[test]
-fn digests_are_not_used_before_the_upgrade_is_finished() {
-    with_cluster(6, async |world| {
-        prepare(&world, strong("ordered")).await;
-        set_cluster_version(&world, REGIONS_VERSION).await;
-        eventually("the old version is known", || {
-            world.nodes[0].catalog().cluster_version() < CLUSTER_VERSION
-        })
-        .await;
-        let first = world.request_id(7, 1);
-        world.call(0, put_as(first, "a", "first")).await;
-        assert_replayed(&world, 0, put_as(first, "a", "second")).await;
     });
 }

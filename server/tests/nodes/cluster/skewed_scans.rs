@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_cluster::version::REGIONS_VERSION;
 use quorate_proto::query::term_from_wire;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::query::Term;
@@ -16,7 +15,6 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::indexes::{build, by_town, query};
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{hashed, op_put, scan, strong, txn};
 
@@ -157,22 +155,6 @@ fn no_read_shows_a_write_without_one_acknowledged_before_it() {
     with_cluster(411, |world| async move {
         world.create(KEYSPACE, hashed(6)).await;
         prepare(&world).await;
-        world.network.set_base_latency(Duration::from_millis(2));
-        check_reads(&world, false, || true).await;
-    });
-}
-
-/// The control: before cluster version 9 nodes cannot verify a snapshot, and the check must notice.
-#[test]
-#[should_panic(expected = "missed a write")]
-fn an_unverified_snapshot_misses_a_write() {
-    with_cluster(411, |world| async move {
-        world.create(KEYSPACE, hashed(6)).await;
-        prepare(&world).await;
-        set_cluster_version(&world, REGIONS_VERSION).await;
-        // With the full skew, such a scan is refused for a revision in the future.
-        world.skew_clocks(OFFSETS_MICROS.map(|offset| offset / 2));
-        sleep(Duration::from_secs(1)).await;
         world.network.set_base_latency(Duration::from_millis(2));
         check_reads(&world, false, || true).await;
     });

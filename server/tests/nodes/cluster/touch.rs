@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_cluster::version::{ClusterVersion, KEY_EVALUATION_VERSION};
 use quorate_proto::v1::{self, expect::State};
 use quorate_types::Effect;
 use tokio::time::sleep;
 
-use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Causal, Leveled, ONE, delete, expect, get, hashed, in_mode, lease_grant, lease_revoke, mixed,
-    put, sorted_values,
+    Causal, Leveled, ONE, delete, expect, get, in_mode, lease_grant, lease_revoke, mixed, put,
+    sorted_values,
 };
 
 fn touch(keyspace: &str, key: &str, ttl_ms: u64) -> v1::TouchRequest {
@@ -128,8 +126,6 @@ fn what_the_log_cannot_serve_is_refused_without_effect() {
         check(touch("counters", "k", 1), "update").await;
         let ladder = keeping("default", "k", "v").at("linearizable@500 > eventual:one");
         assert!(world.request(0, ladder).await.unwrap_err().to_string().contains("keep_ttl"));
-        set_cluster_version(&world, ClusterVersion(10)).await;
-        check(touch("default", "k", 1), "upgrade finish").await;
     });
 }
 
@@ -192,37 +188,6 @@ fn the_other_side_of_a_partition_replaces_a_touched_value_but_does_not_expire_it
                 let got = world.call(alone, get("ks", key).at(level)).await;
                 assert_eq!(sorted_values(&got), expected, "{key} at {level}");
             }
-        }
-    });
-}
-
-#[test]
-fn touch_keeps_the_identity_of_a_value_as_soon_as_the_version_has_risen() {
-    with_cluster(3, async |world| {
-        world.await_current_version().await;
-        set_cluster_version(&world, ClusterVersion(KEY_EVALUATION_VERSION.0 - 1)).await;
-        world.create("sessions", hashed(32)).await;
-        let (leader, _) = world.followers("sessions", "0").await;
-        let mut contexts = Vec::new();
-        for key in (0..32).map(|it| it.to_string()) {
-            if world.followers("sessions", &key).await.0 == leader {
-                world.call(leader, put("sessions", &key, "signed in")).await;
-                let got = world.call(leader, get("sessions", &key)).await;
-                contexts.push((key, got.receipt.unwrap().context));
-            }
-        }
-        // The leader's background task updates the options of one range at a time.
-        world.disks.iter().for_each(|it| it.set_sync_latency(Duration::from_millis(20)));
-        let mut catalog = world.nodes[leader].watch_catalog();
-        let touch_at_once = async {
-            drop(catalog.wait_for(|it| it.cluster_version() >= KEY_EVALUATION_VERSION).await);
-            let touches = contexts.iter().map(|(key, _)| touch("sessions", key, 60_000));
-            futures::future::join_all(touches.map(|it| world.call(leader, it))).await;
-        };
-        tokio::join!(touch_at_once, set_cluster_version(&world, KEY_EVALUATION_VERSION));
-        for (key, context) in contexts {
-            world.call(leader, delete("sessions", &key).with_context(context)).await;
-            assert!(!world.call(leader, get("sessions", &key)).await.found, "{key}");
         }
     });
 }

@@ -361,11 +361,11 @@ pub(super) mod tests {
         let ignored = |flags| parse_command(&format!("quorate simulate {flags}")).ignored_setting();
         let refused = ignored("--scenario accidents --settings flapping=1");
         assert_eq!(refused, Some(("flapping", "accidents")));
-        let refused = ignored("--scenario accidents --settings upgrade=1");
-        assert_eq!(refused, Some(("upgrade", "accidents")));
-        assert_eq!(ignored("--scenario accidents --settings upgrade=0,regions=1"), None);
-        assert_eq!(ignored("--scenario levels --settings upgrade=1"), None);
-        assert_eq!(ignored("--for 1m --settings upgrade=1"), None);
+        let refused = ignored("--scenario accidents --settings late-attempts=1");
+        assert_eq!(refused, Some(("late-attempts", "accidents")));
+        assert_eq!(ignored("--scenario accidents --settings late-attempts=0,regions=1"), None);
+        assert_eq!(ignored("--scenario levels --settings late-attempts=1"), None);
+        assert_eq!(ignored("--for 1m --settings late-attempts=1"), None);
     }
 
     #[test]

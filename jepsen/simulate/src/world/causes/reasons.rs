@@ -278,7 +278,6 @@ impl Evidence {
                 is_write && has(&|it| it.unique_indexes().next().is_some())
                     || matches!(request, Some(Request::LeaseGrant(it)) if it.id > 0)
             }
-            Reason::RangesSpanned => is_write && key.is_none() && self.replicas.len() > 1,
             Reason::QuotaExceeded => {
                 is_write
                     && has(&|it| it.options.quota_bytes.is_some() || !it.options.quotas.is_empty())
@@ -310,6 +309,7 @@ impl Evidence {
             // Simulated clients stay within these limits, use only what a node has issued, and need no credentials.
             Reason::KeyspaceExists
             | Reason::LeaseLimit
+            | Reason::RangesSpanned
             | Reason::RequestIdReused
             | Reason::ContextInvalid
             | Reason::TokenInvalid

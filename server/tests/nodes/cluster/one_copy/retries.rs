@@ -1,10 +1,8 @@
 //! A retry at another node undoes no later write, whatever the client's clock shows.
 
-use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal::Forward;
 
 use super::*;
-use crate::cluster::upgrades::set_cluster_version;
 
 const LEVELS: [&str; 4] = [LINEARIZABLE, LADDER, "eventual:quorum", "eventual:one"];
 
@@ -239,18 +237,7 @@ fn a_retry_at_a_node_that_missed_its_first_attempt_restores_no_value() {
 #[test]
 #[ignore = "extended"]
 fn attempts_on_both_sides_of_a_partition_are_removed_together() {
-    remove_attempts_on_both_sides(CLUSTER_VERSION);
-}
-
-#[test]
-#[ignore = "extended"]
-fn attempts_on_both_sides_are_removed_together_before_the_upgrade() {
-    remove_attempts_on_both_sides(ClusterVersion(10));
-}
-
-fn remove_attempts_on_both_sides(version: ClusterVersion) {
     with_each_removal(28, async |keyspace, at, write, removal| {
-        set_cluster_version(keyspace.world, version).await;
         sleep(SETTLE).await;
         let (majority, isolated) = (keyspace.leader, keyspace.followers[0]);
         for (first, second, remover) in [
@@ -513,24 +500,6 @@ fn a_late_batch_or_prefix_delete_erases_nothing() {
             assert_eq!(keyspace.settled("delete").await, ["newer"], "{clock:?}");
         });
     }
-}
-
-#[test]
-fn a_late_first_attempt_finds_a_retry_from_before_the_upgrade() {
-    with_cluster(48, async |world| {
-        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
-        set_cluster_version(&world, ClusterVersion(10)).await;
-        sleep(SETTLE).await;
-        let (id, [first, second]) = (keyspace.new_id(), keyspace.followers);
-        let retry = retry_of(&keyspace, id);
-        keyspace.send(second, "k", put("older"), "eventual:quorum", retry).await.unwrap();
-        keyspace.write(second, "k", put("newer"), "eventual:all").await;
-        set_cluster_version(&world, CLUSTER_VERSION).await;
-        sleep(SETTLE).await;
-        let late = v1::RequestId { retry_age_us: Some(0), ..id };
-        keyspace.send(first, "k", put("older"), "eventual:quorum", late).await.unwrap();
-        assert_eq!(keyspace.settled("k").await, ["newer"]);
-    });
 }
 
 #[test]
