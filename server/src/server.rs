@@ -4,6 +4,7 @@
 //! This is the only place where the components are wired together. Each is implemented in its own crate.
 
 mod listeners;
+mod migration;
 
 use std::error::Error;
 use std::io;
@@ -26,7 +27,9 @@ use quorate_gateway::{
     start_eventual,
 };
 use quorate_proto::internal::CatalogNode;
-use quorate_raft::{Departure, Environment, NodeLoad, RaftNode, RaftNodeOptions, StartError};
+use quorate_raft::{
+    Departure, Environment, Migration, NodeLoad, RaftNode, RaftNodeOptions, StartError,
+};
 use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk, ReservedDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
@@ -247,6 +250,15 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
         || error.source().is_some_and(is_corruption)
 }
 
+/// A node's open data directory, and its other interfaces to the outside world.
+struct Resources {
+    log: NodeLog,
+    engine: Engine,
+    seams: Environment,
+    dev_transport: Option<Arc<DevTransport>>,
+    lock: Box<dyn DirLock>,
+}
+
 /// The components of a running node.
 struct Node {
     raft: RaftNode,
@@ -286,7 +298,7 @@ enum ExitReason {
     Stopped,
     /// The data directory is an outdated copy, so the node restarts with an empty one.
     OldCopy,
-    /// A range was recovered from that copy, so the node restarts with it.
+    /// The directory was migrated, or a range was recovered from that copy, so the node restarts with it.
     Restart,
 }
 
@@ -305,7 +317,7 @@ async fn serve(
     let metrics = match recorder {
         Some(metrics) => metrics.clone(),
         None => {
-            let installed = quorate_gateway::install_recorder();
+            let installed = crate::monitoring::install_recorder();
             let installed = installed.map_err(|error| ServerError::Metrics(error.to_string()))?;
             recorder.insert(installed).clone()
         }
@@ -316,7 +328,13 @@ async fn serve(
         certificates::watch::start(credentials.clone()).map_err(ServerError::Signals)?;
     }
     let transport = transport_options(options, credentials.clone());
-    let node = start(options, transport.clone()).await?;
+    let (raft, resources) = (raft_options(options), open(options, transport.clone())?);
+    if Migration::is_needed(&raft, &resources.seams, &resources.log)? {
+        let Resources { log, engine, seams, lock: _lock, .. } = resources;
+        let migration = Migration::start(raft, seams, log, engine).await?;
+        return migration::serve(options, migration, listeners, transport, install(signals)?).await;
+    }
+    let node = start(options, raft, resources).await?;
     if let Some(credentials) = credentials {
         tokio::spawn(certificates::watch::report_expiry(
             credentials.clone(),
@@ -326,25 +344,16 @@ async fn serve(
     }
     // Not earlier, so that a signal ends a start that waits for peers. Not later, because a node that has
     // served a request must shut down cleanly.
-    let signals = match signals {
-        Some(signals) => signals,
-        None => signals.insert(StopSignals::install().map_err(ServerError::Signals)?),
-    };
+    let signals = install(signals)?;
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
-    let until = |mut stopped: watch::Receiver<bool>| -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            // An error means that the sender is gone, so stop as well.
-            let _ = stopped.wait_for(|stop| *stop).await;
-        })
-    };
 
     let load = node_load::start(options.dir.clone());
     let gate = node.gateway.admission().gate().clone();
     let (grpc, http) = (listeners.grpc.behind(&gate), listeners.http.behind(&gate));
     let etcd = listeners.etcd.map(|listener| listener.behind(&gate));
     node.raft.set_load(move || NodeLoad { is_overloaded: gate.is_overloaded(), ..*load.borrow() });
-    node.gateway.admin().spawn_nodes_wanted_metric();
+    tokio::spawn(crate::admin::nodes_wanted::update_metric(node.gateway.downgrade()));
     tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
     options.memory.report();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
@@ -423,6 +432,22 @@ async fn serve(
     node.eventual.stop();
     node.raft.stop().await;
     exit_reason
+}
+
+/// Installs the signal handlers, unless an earlier start in this process has.
+fn install(signals: &mut Option<StopSignals>) -> Result<&mut StopSignals, ServerError> {
+    match signals {
+        Some(signals) => Ok(signals),
+        None => Ok(signals.insert(StopSignals::install().map_err(ServerError::Signals)?)),
+    }
+}
+
+/// Completes once `stopped` is true.
+fn until(mut stopped: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        // An error means that the sender is gone, so stop as well.
+        let _ = stopped.wait_for(|stop| *stop).await;
+    })
 }
 
 /// Holds the calls to `handler` until `opened` is true.
@@ -511,7 +536,7 @@ fn cluster_tag(name: &str) -> [u8; 16] {
     tag
 }
 
-async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<Node, ServerError> {
+fn open(options: &ServerOptions, transport: TransportOptions) -> Result<Resources, ServerError> {
     let disk = disk(options)?;
     let lock = lock_data_dir(&disk, options)?;
     let disk =
@@ -544,9 +569,18 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         dev_transport = Some(opened.clone());
         transport = opened;
     }
-    let seams =
-        Environment { clock: clock(options), randomness: randomness.clone(), transport, disk };
-    let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
+    let seams = Environment { clock: clock(options), randomness, transport, disk };
+    Ok(Resources { log, engine, seams, dev_transport, lock })
+}
+
+async fn start(
+    options: &ServerOptions,
+    raft: RaftNodeOptions,
+    resources: Resources,
+) -> Result<Node, ServerError> {
+    let Resources { log, engine, seams, dev_transport, lock } = resources;
+    let (memory, randomness) = (options.memory.limit, seams.randomness.clone());
+    let raft = RaftNode::start(raft, seams, log, engine).await?;
     let limits = Limits {
         request_bytes_max: options.memory.request_bytes,
         response_bytes_max: memory.bytes(Budget::Responses),

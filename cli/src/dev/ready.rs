@@ -35,7 +35,7 @@ pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
     while write_once(topology).await.is_err() {
         sleep(RETRY_DELAY).await;
     }
-    // Needed for data from an older version. The timeout keeps nodes that are down from blocking the rest.
+    // Needed for data from the previous release. The timeout keeps nodes that are down from blocking the rest.
     let finished = async {
         while finish_upgrade(topology).await.is_err() {
             sleep(RETRY_DELAY).await;
@@ -43,7 +43,6 @@ pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
     };
     let _ = timeout(NODE_TIMEOUT, finished).await;
     if topology.certs_dir.is_some() {
-        // Rejected until all nodes have reported support for users.
         while enable_auth(topology).await.is_err() {
             sleep(RETRY_DELAY).await;
         }

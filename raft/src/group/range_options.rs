@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::node_clock::NodeClock;
-use quorate_cluster::version::{ClusterVersion, HISTORY_QUOTAS_VERSION, KEY_EVALUATION_VERSION};
 use quorate_proto::internal::{PrefixLimits, RangeOptions};
+use quorate_types::causal::ExpiryRule;
 use quorate_types::config_keys::{config_folders, history_quota};
 use quorate_types::{Api, PrefixQuota, encode_key};
 
@@ -25,29 +25,27 @@ pub(crate) fn range_options(
     let mut options = RangeOptions {
         history: u64::try_from(history).unwrap_or(u64::MAX),
         window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
-        expires_with_winner: view.expiry_rule(keyspace.options.conflict).with_winner,
+        expires_with_winner: ExpiryRule::of(keyspace.options.conflict).with_winner,
+        quota: range_quota(keyspace),
+        prefixes: range_prefix_limits(keyspace),
         ..RangeOptions::default()
     };
-    if view.cluster_version() >= KEY_EVALUATION_VERSION && keyspace.options.api != Api::Etcd {
+    if keyspace.options.api != Api::Etcd {
         options.conflict = keyspace.options.conflict.to_string();
-    }
-    if !view.is_merging_for_quota(keyspace) {
-        options.quota = range_quota(view, keyspace);
-        options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
     }
     options
 }
 
 /// Each range gets the whole quota if the ranges share it, and otherwise an equal part.
-fn range_quota(view: &CatalogView, keyspace: &KeyspaceView) -> u64 {
-    let is_shared = view.shares_quotas(keyspace);
+fn range_quota(keyspace: &KeyspaceView) -> u64 {
+    let is_shared = keyspace.supports_splits();
     let ranges = if is_shared { 1 } else { keyspace.ranges.len() }.max(1) as u64;
     keyspace.write_options().quota_bytes.map_or(0, |quota| (quota / ranges).max(1))
 }
 
 /// Every range of a keyspace tracks all its prefix quotas. A grant on a prefix includes
 /// its configuration history, so a quota limits that too, unless the history has a quota of its own.
-fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<PrefixLimits> {
+fn range_prefix_limits(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
     let options = keyspace.write_options();
     let limits_of = |prefix: &[u8], quota: PrefixQuota, history_of: &str| PrefixLimits {
         prefix: encode_key(keyspace.id, &options.partitioning, prefix),
@@ -59,9 +57,6 @@ fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<
     let quotas = options.quotas.iter();
     let mut limits: Vec<PrefixLimits> =
         quotas.map(|(prefix, quota)| limits_of(prefix.as_bytes(), *quota, "")).collect();
-    if version < HISTORY_QUOTAS_VERSION {
-        return limits;
-    }
     for (prefix, quota) in &options.quotas {
         for dir in config_folders(prefix.as_bytes()) {
             let derived = limits_of(&dir, history_quota(*quota, options.value_max_bytes), prefix);

@@ -179,7 +179,7 @@ impl Machine {
     ) -> Result<(), EngineError> {
         store.keep_history(options.history > 0);
         if options.conflict.is_empty() {
-            // This leader has not learned of the upgrade yet.
+            // Entries from before cluster version 12 have no policy.
             options.conflict = std::mem::take(&mut self.options.conflict);
         }
         let policy = options.conflict.parse().ok();

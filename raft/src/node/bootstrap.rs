@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogError, CatalogView};
 use quorate_cluster::etcd_settings;
-use quorate_cluster::regions::for_cluster_version;
 use quorate_cluster::replica_ids::{DISKS_MAX, disk_in, set_disk};
-use quorate_cluster::version::{DISKS_VERSION, version_of};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::Disk;
 use quorate_types::{NodeId, chain};
@@ -79,7 +77,6 @@ fn with_member(
     if base.epoch == 0 {
         return Err(refused("there is no catalog yet"));
     }
-    let node = &for_cluster_version(base, node);
     let id = NodeId(node.id);
     // A member from before disks were recorded already holds ranges.
     let has_disk_record = disk_in(base, id).is_some();
@@ -114,7 +111,7 @@ fn with_next_disk(
     // The disk may already be registered if a response was lost.
     let is_registered = before.is_some_and(|disk| disk.id == own.id);
     let removed = base.nodes.iter().any(|n| n.id == node.0 && n.removed);
-    if is_registered || removed || version_of(base) < DISKS_VERSION {
+    if is_registered || removed {
         return None;
     }
     let added = before.map_or(0, |disk| disk.added) + 1;
@@ -268,7 +265,14 @@ impl Inner {
     }
 
     fn wait_as_new(&self, reason: &str) {
-        self.membership.record(MemberEvent::Waiting(reason.to_string()));
+        let reason = match self.catalog.outdated_version() {
+            Some(version) => format!(
+                "its cluster is at version {version}, which this binary does not serve; it joins once all other \
+                 nodes run this release, or have finished their upgrade to the previous one"
+            ),
+            None => reason.to_string(),
+        };
+        self.membership.record(MemberEvent::Waiting(reason));
     }
 
     /// The disk of a peer that is new, or that has bootstrapped the cluster together with this node.
@@ -276,8 +280,7 @@ impl Inner {
         let state = self.peers.state(peer)?;
         let own = self.disks.own();
         let knows_this = state.recorded_disk.is_some_and(|met| met.id == own.id);
-        // The first release does not report its disk.
-        let is_new = state.disk.id == 0 || !state.member || knows_this;
+        let is_new = !state.member || knows_this;
         let is_new = is_new && state.catalog_epoch == 0 && self.peers.is_alive(peer);
         is_new.then_some(state.disk)
     }
@@ -424,9 +427,6 @@ mod tests {
     fn next_disk_gets_an_unused_number() {
         let base = catalog();
         let (one, own) = (nodes(3)[0].clone(), disk(99, 0));
-        assert_eq!(with_next_disk(&base, &one, &own), None, "old nodes");
-        let base =
-            quorate_cluster::version::with_version_raised(&base, |_| Some(DISKS_VERSION)).unwrap();
         let next = with_next_disk(&base, &one, &own).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(99, 1)));
         assert_eq!(with_next_disk(&next, &one, &own), None, "already registered");

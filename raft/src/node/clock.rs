@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_cluster::clock_offsets::ClockEstimate;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
-use quorate_cluster::version::REVISION_LEAD_VERSION;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{ExpiryClock, NodeId, Timestamp};
 
@@ -50,7 +49,7 @@ impl RaftNode {
     }
 
     /// Advances the revision time of the cluster to `time`, for data from a cluster whose revisions were ahead.
-    /// This cannot be undone. Requires [`REVISION_LEAD_VERSION`].
+    /// This cannot be undone.
     pub async fn advance_revision_time(&self, time: Timestamp) {
         self.inner.clock.observe_revision(time.saturating_add(CLOCK_OFFSET_MAX));
         tokio::time::sleep(self.scaled_timeout(HEARTBEATS_TO_SPREAD * HEARTBEAT_INTERVAL)).await;
@@ -68,8 +67,6 @@ pub(super) struct ClockMonitor {
 impl ClockMonitor {
     pub(super) fn check(&mut self, node: &Inner) {
         let catalog = node.catalog.current();
-        let may_lead = catalog.cluster_version() >= REVISION_LEAD_VERSION;
-        node.clock.allow_lead(may_lead);
         let mut peers = node.peers.ids();
         // The last readings of stopped, drained nodes must not outvote the others.
         peers.retain(|peer| node.peers.is_alive(*peer) || !catalog.is_drained(*peer));
@@ -79,20 +76,13 @@ impl ClockMonitor {
         metrics::gauge!("quorate_revision_lead_seconds").set(lead.as_secs_f64());
 
         let (has_lead, seconds) = (lead > REPORTED_LEAD_MIN, lead.as_secs());
-        if has_lead && may_lead && !self.has_logged_lead {
+        if has_lead && !self.has_logged_lead {
             tracing::warn!(
                 "revisions are {seconds} s ahead of the clock and continue from there; check that the clock is right"
             );
         }
-        self.has_logged_lead = has_lead && may_lead;
-        let problem = if verdict.is_alarming() {
-            Some(clock_alarm(node.node, verdict))
-        } else {
-            (has_lead && !may_lead).then(|| format!(
-                "revisions are {seconds} s ahead of the clock, which stops backups, scans and expiry; \
-                 if the clock is right, run `quorate upgrade finish`"
-            ))
-        };
+        self.has_logged_lead = has_lead;
+        let problem = verdict.is_alarming().then(|| clock_alarm(node.node, verdict));
         self.bad_heartbeats = if problem.is_some() { self.bad_heartbeats + 1 } else { 0 };
         let is_lasting = self.bad_heartbeats > HEARTBEATS_BEFORE_ALARM;
         node.alarms.set(AlarmSubject::Clock, problem.filter(|_| is_lasting));

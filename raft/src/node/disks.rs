@@ -67,8 +67,8 @@ pub enum DiskFault {
 
 /// Compares a disk as its process found it (`reported`) with the earlier record of it (`recorded`).
 pub(crate) fn check_disk(reported: &Disk, recorded: &Disk) -> Option<DiskFault> {
-    // Older releases report no disk ID and are not checked.
-    if reported.id == 0 || recorded.id == 0 || reported.added > recorded.added {
+    // A stored record has no ID if the peer ran a release without disk IDs.
+    if recorded.id == 0 || reported.added > recorded.added {
         return None;
     }
     if reported.added < recorded.added {
@@ -170,7 +170,7 @@ impl Disks {
             return false;
         }
         self.peer_disk.lock().barred.remove(&peer);
-        if should_record && reported.id != 0 {
+        if should_record {
             let before = known.filter(|known| known.started == reported.started);
             let reached = reached.max(before.map_or(0, |known| known.reached));
             self.record_peer(peer, Disk { reached, ..reported });
@@ -285,7 +285,7 @@ impl Inner {
         for node in nodes.into_iter().map(NodeId) {
             let disk =
                 if node == self.node { Some(self.disks.own()) } else { self.disks.peer_disk(node) };
-            if let Some(disk) = disk.filter(|disk| disk.id != 0) {
+            if let Some(disk) = disk {
                 set_disk(first, node, &disk);
             }
         }
@@ -374,7 +374,7 @@ mod tests {
         assert_eq!(check_disk(&reported(8, 1), &RECORDED), Some(DiskFault::Unrecognized));
         assert_eq!(check_disk(&reported(8, 0), &RECORDED), Some(DiskFault::Superseded));
         assert_eq!(check_disk(&reported(8, 2), &RECORDED), None);
-        assert_eq!(check_disk(&Disk::default(), &RECORDED), None);
+        assert_eq!(check_disk(&RECORDED, &Disk::default()), None);
     }
 
     #[test]

@@ -142,7 +142,8 @@ impl Inner {
     fn accept_envelope(&self, from: NodeId, envelope: wire::Envelope) {
         let range = RangeId(envelope.group);
         // The first node to open a successor range campaigns at once, maybe before it is open here.
-        let is_early = matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
+        let is_early = !self.catalog.is_migrating()
+            && matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
             && self.groups.get(range).is_none()
             && self.expects_successor(range);
         if !is_early {
@@ -279,7 +280,7 @@ impl Inner {
             return self.refuse(from, range, id, &conflict.to_string());
         }
         let vote = request.vote.unwrap_or_default();
-        // Earlier releases can pair an old vote with a later leader's commit index. openraft would then treat
+        // If an old vote were paired with a later leader's commit index, openraft would treat
         // this replica's own last entries as committed.
         let term_of = |id: Option<wire::LogId>| id.map_or(0, |id| id.term);
         if term_of(request.committed) > vote.term {
@@ -290,7 +291,7 @@ impl Inner {
                 "the committed entry has a later term than the leader",
             );
         }
-        // Earlier releases can send one, and openraft asserts that it never receives it.
+        // openraft asserts that it never receives such a vote.
         if !vote.committed {
             return self.refuse(from, range, id, "the leader's vote is not committed");
         }

@@ -109,6 +109,6 @@ impl Inner {
     fn expiry_settings(&self, range: RangeId) -> Option<(ExpiryClock, ExpiryRule)> {
         let catalog = self.catalog.current();
         let (keyspace, _) = catalog.range(range)?;
-        Some((self.clock.conservative_now()?, catalog.expiry_rule(keyspace.options.conflict)))
+        Some((self.clock.conservative_now()?, ExpiryRule::of(keyspace.options.conflict)))
     }
 }

@@ -10,7 +10,6 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::quorum::Quorum;
 use quorate_cluster::recovery::{Recovery, Survivor};
 use quorate_cluster::replica_ids::{node_of, with_disk_count};
-use quorate_cluster::version::HISTORY_START_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command::Operation};
 use quorate_storage::engine::Position;
@@ -160,18 +159,16 @@ impl RaftNode {
 
 /// The command that advances a range to the start of its keyspace's history, unless `machine` is known to be there.
 pub(super) fn history_start_command(
-    view: &CatalogView,
     keyspace: &KeyspaceView,
     machine: Option<&Machine>,
 ) -> Option<Command> {
     let start = keyspace.recovered_at();
-    let (operation, reached) =
-        if keyspace.options.api == Api::Etcd && view.cluster_version() >= HISTORY_START_VERSION {
-            let revisions = machine.and_then(Machine::etcd);
-            (Operation::SkipEtcdRevisions(start.0), revisions.map(|it| it.log_revision()))
-        } else {
-            (Operation::Ceiling(start.0), machine.map(Machine::last_revision))
-        };
+    let (operation, reached) = if keyspace.options.api == Api::Etcd {
+        let revisions = machine.and_then(Machine::etcd);
+        (Operation::SkipEtcdRevisions(start.0), revisions.map(|it| it.log_revision()))
+    } else {
+        (Operation::Ceiling(start.0), machine.map(Machine::last_revision))
+    };
     let is_due = keyspace.options.mode != Mode::Eventual && reached.unwrap_or_default() < start;
     is_due.then(|| Command { proposed: start.0, operation: Some(operation), ..Command::default() })
 }

@@ -70,7 +70,7 @@ impl Inner {
     }
 
     /// Sends node heartbeats, and wakes quiesced groups whose leader has become unreachable.
-    async fn heartbeat_loop(self: Arc<Self>) {
+    pub(super) async fn heartbeat_loop(self: Arc<Self>) {
         let mut missed_heartbeats: BTreeMap<NodeId, u64> = BTreeMap::new();
         let mut heartbeats: u64 = 0;
         let mut clock_monitor = ClockMonitor::default();

@@ -21,7 +21,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
-use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal::StatusRequest;
 use quorate_proto::internal::command::Operation;
 use quorate_storage::log::LogId;
@@ -126,8 +125,7 @@ impl Inner {
         };
         let progress = &self.missed_splits.progress;
         progress.lock().retain(|it, _| view.range(*it).is_some());
-        if view.cluster_version() < SKIPPED_SPLITS_VERSION || self.missed_splits.is_skipped(parent)
-        {
+        if self.missed_splits.is_skipped(parent) {
             return;
         }
         let last = self.log.group(parent.0).last();
@@ -168,8 +166,7 @@ impl Inner {
         self.reconcile().await
     }
 
-    /// The last entry that one of the other reachable replicas of `range` has purged from its log. Its term is 0 if
-    /// that replica runs an earlier release.
+    /// The last entry that one of the other reachable replicas of `range` has purged from its log.
     async fn purged_elsewhere(&self, range: RangeId) -> Option<LogId> {
         let view = self.catalog.current();
         let keyspace = view.range(range).map(|(it, _)| it.name.clone()).unwrap_or_default();
@@ -193,7 +190,7 @@ impl Inner {
         let (range, log) = (group.range, self.log.group(group.range.0));
         let failed = |source| StartError::Restore { range, source };
         let applied = group.applied();
-        let differs = |id: LogId| id.term != 0 && log.log_id(id.index).is_some_and(|own| own != id);
+        let differs = |id: LogId| log.log_id(id.index).is_some_and(|own| own != id);
         if !applied.has_ended && purged.is_some_and(differs) {
             probe!("split: a replica's log diverges before the purge point of an ended range");
             return Ok(None);

@@ -29,6 +29,7 @@ mod log_compaction;
 pub(crate) mod lost_ranges;
 pub(crate) mod maintenance;
 pub(crate) mod membership;
+pub(crate) mod migration;
 mod missed_splits;
 mod peer_api;
 mod peers;
@@ -389,14 +390,9 @@ impl RaftNode {
         log: NodeLog,
         engine: Engine,
     ) -> Result<RaftNode, StartError> {
-        let inner = Inner::new(options, env, log, engine)?;
-        let raft_node = RaftNode { inner };
-        raft_node.inner.catalog.load_copy()?;
-        raft_node.inner.remove_stale_spools();
-        raft_node.inner.measure_space();
-        raft_node.inner.update_space_gate();
-        raft_node.inner.load_skipped_splits()?;
-        raft_node.inner.load_disks().await?;
+        let catalog = CatalogStore::new(env.disk.clone(), &options.dir, false);
+        let raft_node = RaftNode { inner: Inner::new(options, env, log, engine, catalog)? };
+        raft_node.inner.load().await?;
         raft_node.inner.keep_only_recovered_ranges().await?;
         let known = raft_node.inner.peers.register_addresses();
         if raft_node.inner.membership.is_member() {
@@ -510,6 +506,7 @@ impl Inner {
         env: Environment,
         log: NodeLog,
         engine: Engine,
+        catalog: CatalogStore,
     ) -> Result<Arc<Inner>, StartError> {
         let node = NodeId(options.node.id);
         let config = config(&options)?;
@@ -522,7 +519,7 @@ impl Inner {
         let disk_health = Arc::new(DiskHealth::default());
         let eventual = Arc::new(OnceLock::new());
         let groups = Arc::new(Groups::default());
-        let catalog = Arc::new(CatalogStore::new(env.disk.clone(), &options.dir));
+        let catalog = Arc::new(catalog);
         let peers = Arc::new(Peers::new(
             options.clone(),
             &env,
@@ -595,6 +592,16 @@ impl Inner {
         Ok(inner)
     }
 
+    /// Reads what the data directory records about this node and its cluster. Opens no replica.
+    async fn load(&self) -> Result<(), StartError> {
+        self.catalog.load_copy()?;
+        self.remove_stale_spools();
+        self.measure_space();
+        self.update_space_gate();
+        self.load_skipped_splits()?;
+        self.load_disks().await
+    }
+
     /// A shared handle, or `None` while the node is being dropped.
     pub(crate) fn this(&self) -> Option<Arc<Inner>> {
         self.weak.upgrade()
@@ -649,8 +656,7 @@ impl Inner {
         let (id, log) = (self.replica_id(view, range), self.log.group(range.0));
         if let Some(recovery) = view.recovery(range).filter(|it| it.replica == id) {
             let keyspace = view.range(range).map(|(keyspace, _)| keyspace);
-            let command =
-                keyspace.and_then(|it| lost_ranges::history_start_command(view, it, None));
+            let command = keyspace.and_then(|it| lost_ranges::history_start_command(it, None));
             lost_ranges::force_membership(&log, table.durable(), recovery, command)
                 .await
                 .map_err(restore)?;

@@ -99,8 +99,7 @@ impl RaftNode {
         }
     }
 
-    /// Which of `nodes` are connected to `node`, which is this node or a routable peer. A peer that is too
-    /// old to report its connections is assumed to have those of this node.
+    /// Which of `nodes` are connected to `node`, which is this node or a routable peer.
     pub fn connected_to(&self, node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {
         self.inner.peers.connected_to(node, nodes)
     }

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogView, KeyspaceView};
-use quorate_cluster::moves::MOVES_VERSION;
-use quorate_cluster::version::{ENGINE_FORMAT_2_VERSION, set_bootstrap_version};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command};
 use quorate_types::{RangeId, chain, probe};
@@ -62,11 +60,9 @@ impl Inner {
     }
 
     async fn match_groups_to(self: &Arc<Self>, view: Arc<CatalogView>) -> Result<(), StartError> {
-        if view.cluster_version() >= ENGINE_FORMAT_2_VERSION {
-            self.engine.upgrade_format();
-        }
         let assigned = self.assigned_ranges(&view);
         if view.epoch() > 0 {
+            self.engine.upgrade_format();
             let indexes = view.indexes().map(|(_, index)| index.engine_index.clone());
             self.engine.set_indexes(indexes.collect());
             self.close_unassigned(&view, &assigned).await;
@@ -94,15 +90,9 @@ impl Inner {
         }
         let ranges = view.keyspaces().iter().flat_map(KeyspaceView::all_ranges);
         let all = ranges.map(|range| range.id).chain([RangeId::META]);
-        let mut assigned: BTreeSet<RangeId> = all
-            .filter(|range| view.replica_role(*range, self.node).is_some())
+        all.filter(|range| view.replica_role(*range, self.node).is_some())
             .filter(|range| !self.missed_splits.is_skipped(*range))
-            .collect();
-        // In cluster versions without moves, a node never gives up its meta range replica.
-        if view.cluster_version() < MOVES_VERSION {
-            assigned.insert(RangeId::META);
-        }
-        assigned
+            .collect()
     }
 
     /// Closes replicas that the catalog no longer assigns to this node, or assigns under a later member ID
@@ -169,9 +159,6 @@ impl Inner {
         view: &CatalogView,
         assigned: &BTreeSet<RangeId>,
     ) -> Result<(), StartError> {
-        if view.cluster_version() < MOVES_VERSION {
-            return Ok(());
-        }
         let is_range = |range: &RangeId| range.0 > 0 && range.0 < view.wire().next_range;
         for range in self.stored_ids()?.difference(assigned).filter(|range| is_range(range)) {
             tracing::info!(%range, "deleting leftover replica data");
@@ -211,8 +198,6 @@ impl Inner {
                 }
                 self.create_initial_catalog().await;
                 self.register().await;
-                self.updater.raise_version().await;
-                self.updater.repair_incarnations(&view).await;
                 self.rebalancer.run_round(&view, &mut last_checks).await;
                 self.apply_options(&view).await;
                 self.advance_to_history_start(&view).await;
@@ -242,7 +227,6 @@ impl Inner {
                 let mut first =
                     catalog::first_catalog(cluster, nodes, &self.options.meta_voters())?;
                 self.record_initial_disks(&mut first);
-                set_bootstrap_version(&mut first);
                 Ok(first)
             }
             _ => Ok(base.clone()),
@@ -258,8 +242,7 @@ impl Inner {
         for keyspace in view.keyspaces().iter().filter(|it| !it.recovered_at().is_none()) {
             let groups = keyspace.ranges.iter().filter_map(|range| self.groups.get(range.id));
             for group in groups.filter(|group| group.is_leader()) {
-                let command =
-                    history_start_command(view, keyspace, Some(&group.shared.machine.lock()));
+                let command = history_start_command(keyspace, Some(&group.shared.machine.lock()));
                 let Some(command) = command else { continue };
                 if let Err(error) = group.propose(command, Instant::now() + OPTIONS_TIMEOUT).await {
                     tracing::debug!(range = %group.range, %error, "failed to advance a range");

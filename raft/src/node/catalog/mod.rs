@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use quorate_cluster::catalog::{CATALOG_KEY, CatalogView};
-use quorate_cluster::version::{CLUSTER_VERSION, version_of};
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, OLDEST_VERSION, version_of};
 use quorate_proto::internal as wire;
 use quorate_storage::disk::Disk;
 use quorate_types::RangeId;
@@ -30,18 +30,35 @@ pub(crate) struct CatalogStore {
     ended: Mutex<BTreeSet<RangeId>>,
     /// The epoch of the copy on disk.
     saved_epoch: Mutex<u64>,
+    /// Whether catalogs below [`OLDEST_VERSION`] are adopted, which only a migration needs.
+    is_migrating: bool,
+    /// The version of the last catalog that was too old to be adopted.
+    outdated_version: Mutex<Option<ClusterVersion>>,
 }
 
 impl CatalogStore {
     /// An empty catalog, whose copy is kept in `dir`.
-    pub(crate) fn new(disk: Arc<dyn Disk>, dir: &Path) -> CatalogStore {
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: &Path, is_migrating: bool) -> CatalogStore {
         CatalogStore {
             disk,
             path: dir.join(COPY_FILE),
             view: watch::Sender::default(),
             ended: Mutex::default(),
             saved_epoch: Mutex::default(),
+            is_migrating,
+            outdated_version: Mutex::default(),
         }
+    }
+
+    /// Whether this node runs only to migrate its directory.
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.is_migrating
+    }
+
+    /// The cluster's version, if this node has no catalog because those that it has received are too old.
+    pub(crate) fn outdated_version(&self) -> Option<ClusterVersion> {
+        let version = *self.outdated_version.lock();
+        version.filter(|_| self.borrow().epoch() == 0)
     }
 
     pub(crate) fn current(&self) -> Arc<CatalogView> {
@@ -82,8 +99,13 @@ impl CatalogStore {
         }
     }
 
-    /// Adopts a catalog if it is newer than the current one.
+    /// Adopts a catalog if it is newer than the current one, and of a version at which this node can run.
     pub(crate) fn adopt(&self, catalog: wire::Catalog) {
+        let version = version_of(&catalog);
+        if catalog.epoch > 0 && version < OLDEST_VERSION && !self.is_migrating {
+            *self.outdated_version.lock() = Some(version);
+            return;
+        }
         let is_newer = catalog.epoch > self.view.borrow().epoch();
         let view = {
             let mut ended = self.ended.lock();
@@ -135,12 +157,7 @@ impl CatalogStore {
     /// Loads the last catalog that this node knew, so that it can route requests and open its groups without
     /// the meta range.
     pub(crate) fn load_copy(&self) -> Result<(), StartError> {
-        let read = checksummed_file::read::<wire::Catalog>(&*self.disk, &self.path);
-        if let Some(copy) = read.map_err(StartError::CatalogCopy)? {
-            let found = version_of(&copy);
-            if found > CLUSTER_VERSION {
-                return Err(StartError::NewerVersion { found });
-            }
+        if let Some(copy) = read_copy(&*self.disk, &self.path)? {
             // This is only a copy. The meta range is authoritative.
             *self.saved_epoch.lock() = copy.epoch;
             self.adopt(copy);
@@ -171,6 +188,18 @@ impl CatalogStore {
             Ok(())
         };
         checksummed_file::write_in_background(&*self.disk, "catalog-copy", write).await
+    }
+}
+
+/// Reads a catalog copy. `None` if it is missing or corrupt.
+///
+/// # Errors
+/// The file is unreadable, or has a version that this binary does not know.
+pub(crate) fn read_copy(disk: &dyn Disk, path: &Path) -> Result<Option<wire::Catalog>, StartError> {
+    let copy = checksummed_file::read(disk, path).map_err(StartError::CatalogCopy)?;
+    match copy.as_ref().map(version_of) {
+        Some(found) if found > CLUSTER_VERSION => Err(StartError::NewerVersion { found }),
+        Some(_) | None => Ok(copy),
     }
 }
 

@@ -11,7 +11,7 @@ use prost::Message;
 use quorate_cluster::catalog::{CATALOG_KEY, CatalogError, CatalogView};
 use quorate_cluster::environment::Randomness;
 use quorate_cluster::transport::{Calls, NODE};
-use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, too_old_to_join};
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, version_of};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Conditional, Write, command};
 use quorate_proto::v1::Expect;
@@ -262,8 +262,13 @@ impl CatalogUpdater {
         else {
             return wire::CatalogUpdated { current: Some(current), ..Default::default() };
         };
-        if let Some(problem) = too_old_to_join(&current, &next, ClusterVersion(update.version)) {
-            tracing::warn!(problem, "refused to register node");
+        // An older binary may have dropped fields that it does not know.
+        let (version, needed) = (ClusterVersion(update.version), version_of(&current));
+        if version < needed {
+            let problem = format!(
+                "the change comes from a binary of version {version}; the cluster is at version {needed}"
+            );
+            tracing::warn!(problem, "refused to change the catalog");
             return wire::CatalogUpdated { problem, ..Default::default() };
         }
         match meta.propose(replace_catalog(&next, expect), deadline).await {

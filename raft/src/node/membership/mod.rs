@@ -85,8 +85,7 @@ impl Membership {
                 "node {node} was permanently removed from the cluster and no longer serves"
             ));
         }
-        let version = self.catalog.borrow().cluster_version();
-        self.state.borrow().problem(node, version)
+        self.state.borrow().problem(node)
     }
 
     /// See [`RaftNode::refusal`].
@@ -118,9 +117,7 @@ impl Inner {
         }
         // A late heartbeat of a killed process says nothing about the disk of its successor.
         let Some(state) = self.peers.state(node).filter(|it| it.is_verified) else { return true };
-        // The first release does not report its disk.
-        let is_non_member = state.disk.id != 0 && !state.member;
-        !is_non_member && self.disks.peer_fault(node).is_none()
+        state.member && self.disks.peer_fault(node).is_none()
     }
 }
 

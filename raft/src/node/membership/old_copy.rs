@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::version::DISKS_VERSION;
 use quorate_proto::{internal as wire, v1};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, chain, probe};
@@ -169,11 +168,6 @@ impl RaftNode {
             "the catalog has no majority without it. Start the other nodes. If most have outdated data too, stop \
              them all and see `quorate salvage --help`",
         )?;
-        if view.cluster_version() < DISKS_VERSION {
-            return Err(
-                "the cluster cannot replace a disk before `quorate upgrade finish`".to_owned()
-            );
-        }
         let survey = self.survey_replicas(&view).await;
         let mut ranges = self.inner.assigned_ranges(&view);
         ranges.retain(|range| {

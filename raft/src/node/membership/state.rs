@@ -1,6 +1,5 @@
 //! The states of a process's membership, and the transitions between them. No I/O.
 
-use quorate_cluster::version::{ClusterVersion, DISKS_VERSION};
 use quorate_types::NodeId;
 
 use crate::node::disks::DiskFault;
@@ -18,19 +17,16 @@ pub enum MemberStatus {
 
 impl MemberStatus {
     /// Explains why a node does not participate, and how to fix it.
-    fn problem(&self, node: NodeId, cluster: ClusterVersion) -> Option<String> {
+    fn problem(&self, node: NodeId) -> Option<String> {
         let fault = match self {
             MemberStatus::Member => return None,
             MemberStatus::New(reason) => return Some(format!("node {node} is new: {reason}")),
             MemberStatus::Barred(fault) => fault,
         };
         let remedy = match fault {
-            DiskFault::Unrecognized if cluster >= DISKS_VERSION => {
+            DiskFault::Unrecognized => {
                 "it will rejoin and catch up once a majority of the other nodes is reachable".to_string()
             }
-            DiskFault::Unrecognized => format!(
-                "start a node with a new --id and --join, then run `quorate node replace {node}`"
-            ),
             DiskFault::Superseded | DiskFault::OldCopy { .. } => {
                 "it keeps that data until each of its ranges has a majority without it, and then restarts with an \
                  empty directory; if that does not happen, run `quorate advise`".to_string()
@@ -116,10 +112,10 @@ impl MemberState {
     }
 
     /// Why the process does not serve, and how to fix it.
-    pub(super) fn problem(&self, node: NodeId, cluster: ClusterVersion) -> Option<String> {
+    pub(super) fn problem(&self, node: NodeId) -> Option<String> {
         match self.fault() {
-            Some(fault) => MemberStatus::Barred(fault).problem(node, cluster),
-            None => self.status.problem(node, cluster),
+            Some(fault) => MemberStatus::Barred(fault).problem(node),
+            None => self.status.problem(node),
         }
     }
 }

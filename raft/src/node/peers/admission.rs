@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_cluster::transport::Rejection;
+use quorate_cluster::version::{ClusterVersion, OLDEST_VERSION};
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
@@ -19,7 +20,10 @@ impl Peers {
         incarnation: u64,
         heartbeat: Option<&wire::NodeBeat>,
     ) -> Admission {
-        if incarnation == 0 || is_planted(Bug::TrustAnyProcess) {
+        if self.is_outdated(from, incarnation, heartbeat) {
+            return Admission::Ignore;
+        }
+        if is_planted(Bug::TrustAnyProcess) {
             return Admission::Accept;
         }
         let evidence = heartbeat.map_or_else(Evidence::default, |heartbeat| Evidence {
@@ -39,6 +43,31 @@ impl Peers {
         }
     }
 
+    /// Whether a process runs a release older than the previous one. Logs that once for each process.
+    fn is_outdated(
+        &self,
+        from: NodeId,
+        incarnation: u64,
+        heartbeat: Option<&wire::NodeBeat>,
+    ) -> bool {
+        let mut outdated = self.outdated.lock();
+        let Some(version) = heartbeat.map(|it| ClusterVersion(it.version)) else {
+            // The releases without an incarnation do not start a connection with a heartbeat.
+            return incarnation == 0 || outdated.get(&from) == Some(&incarnation);
+        };
+        if version >= OLDEST_VERSION {
+            outdated.remove(&from);
+            return false;
+        }
+        if outdated.insert(from, incarnation) != Some(incarnation) {
+            tracing::warn!(
+                "ignoring node {from}: its binary supports cluster version {version}, and this one needs at least \
+                 {OLDEST_VERSION}; start it with this release"
+            );
+        }
+        true
+    }
+
     /// This node's uptime when it sent the heartbeat that `heartbeat` echoes.
     fn echoed_uptime(&self, heartbeat: &wire::NodeBeat) -> Option<Duration> {
         let uptime = Duration::from_micros(heartbeat.echo.wrapping_sub(self.incarnation));
@@ -54,11 +83,8 @@ impl Peers {
     }
 
     /// Whether the sender of an accepted heartbeat is known to be the process at its node's address.
-    pub(super) fn is_verified(&self, from: NodeId, heartbeat: &wire::NodeBeat) -> bool {
-        // The first release sends no times, and echoes none.
-        heartbeat.sent == 0
-            || is_planted(Bug::TrustAnyProcess)
-            || self.check_processes(from, |it, _| it.has_responded())
+    pub(super) fn is_verified(&self, from: NodeId) -> bool {
+        is_planted(Bug::TrustAnyProcess) || self.check_processes(from, |it, _| it.has_responded())
     }
 
     /// Whether the process that speaks for a node may announce another address.
@@ -102,7 +128,9 @@ impl Peers {
 
     /// The members of an existing cluster that have contacted this node.
     pub(crate) fn calling_members(&self) -> Vec<NodeId> {
+        let mut members = Vec::from_iter(self.outdated.lock().keys().copied());
         let states = self.states.lock();
-        states.iter().filter(|(_, peer)| peer.catalog_epoch > 0).map(|(node, _)| *node).collect()
+        members.extend(states.iter().filter(|(_, it)| it.catalog_epoch > 0).map(|(node, _)| *node));
+        members
     }
 }

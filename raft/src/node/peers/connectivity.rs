@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use quorate_cluster::failure_detector::PeerLiveness;
-use quorate_cluster::version::CONNECTIVITY_VERSION;
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 use tracing_mutex::parkinglot::RwLock;
@@ -34,11 +33,6 @@ struct PeerReport {
 impl PeerReports {
     /// Records a heartbeat from `peer`.
     pub(super) fn record(&self, peer: NodeId, heartbeat: &wire::NodeBeat) {
-        // Older versions report nothing, which must not be read as "hears everyone".
-        if heartbeat.version < CONNECTIVITY_VERSION.0 {
-            self.0.write().remove(&peer);
-            return;
-        }
         let report = PeerReport {
             unheard: heartbeat.unheard.clone(),
             unheard_by: heartbeat.unheard_by.clone(),
@@ -52,7 +46,7 @@ impl PeerReports {
         self.0.write().insert(peer, report);
     }
 
-    /// Whether `peer` receives heartbeats from `sender`; `None` if `peer` does not report it.
+    /// Whether `peer` receives heartbeats from `sender`; `None` if no heartbeat of `peer` has arrived.
     fn hears(&self, peer: NodeId, sender: NodeId) -> Option<bool> {
         let reports = self.0.read();
         Some(!reports.get(&peer)?.unheard.contains(&sender.0))
@@ -126,8 +120,7 @@ impl Peers {
         self.is_connected_to(leader) && group.is_quorum(|voter| !disconnected.contains(&voter.0))
     }
 
-    /// Whether `peer` is connected to a quorum of `group` whose disks keep up. A peer that is too old to report its
-    /// connections counts as connected to all nodes.
+    /// Whether `peer` is connected to a quorum of `group` whose disks keep up.
     pub(crate) fn can_lead(&self, group: &Group, peer: NodeId) -> bool {
         let disconnected = self.reports.disconnected(peer);
         group.is_quorum(|voter| !disconnected.contains(&voter.0) && !self.is_disk_slow(voter))

@@ -23,7 +23,7 @@ pub(crate) struct PeerState {
     pub(crate) catalog_epoch: u64,
     /// When the peer last reported a catalog no newer than this node's.
     pub(crate) catalog_current_at: Option<Instant>,
-    /// The peer's disk. The ID is 0 if the peer does not report one.
+    /// The peer's disk.
     pub(crate) disk: wire::Disk,
     /// Whether the peer belongs to a cluster.
     pub(crate) member: bool,
@@ -130,7 +130,7 @@ impl Peers {
             catalog_current_at,
             known_since: known.map_or_else(Instant::now, |known| known.known_since),
             incarnation: heartbeat.started,
-            is_verified: self.is_verified(from, heartbeat),
+            is_verified: self.is_verified(from),
             version: ClusterVersion(heartbeat.version),
             catalog_epoch: heartbeat.catalog_epoch,
             disk: heartbeat.disk.unwrap_or_default(),

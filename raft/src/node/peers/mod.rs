@@ -55,6 +55,8 @@ pub(crate) struct Peers {
     detector: Mutex<FailureDetector>,
     states: Mutex<BTreeMap<NodeId, PeerState>>,
     processes: Mutex<BTreeMap<NodeId, Processes>>,
+    /// The incarnation of each peer whose release is too old for this one.
+    outdated: Mutex<BTreeMap<NodeId, u64>>,
     /// Set once a majority has checked this node's disk.
     confirmed: OnceLock<()>,
     reports: PeerReports,
@@ -93,6 +95,7 @@ impl Peers {
             detector: Mutex::new(FailureDetector::new(options.phi_max)),
             states: Mutex::default(),
             processes: Mutex::default(),
+            outdated: Mutex::default(),
             confirmed: OnceLock::new(),
             reports: PeerReports::default(),
             routes: Routes::default(),

@@ -38,7 +38,7 @@ pub(crate) enum Admission {
     Accept,
     /// Drop those of its replicas: it has not reported its disk yet, which may be an old copy.
     AwaitHeartbeat,
-    /// Drop them: it is not known yet whether the previous process has ended.
+    /// Drop them: its release is too old, or it is not known yet whether the previous process has ended.
     Ignore,
     Reject(Rejection),
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
-use quorate_cluster::merges::{MERGES_VERSION, MIXED_MERGES_VERSION, with_merge};
+use quorate_cluster::merges::with_merge;
 use quorate_proto::internal as wire;
 use quorate_types::{Mode, Splitting};
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ impl Rebalancer {
         view: &CatalogView,
         last_check: &mut Instant,
     ) {
-        if last_check.elapsed() < CHECK_INTERVAL || view.cluster_version() < MERGES_VERSION {
+        if last_check.elapsed() < CHECK_INTERVAL {
             return;
         }
         *last_check = Instant::now();
@@ -42,8 +42,7 @@ impl Rebalancer {
         let keyspaces = view.keyspaces().iter();
         // Any node may have assigned dots to eventual writes, so every node must be reachable.
         let mut nodes = view.nodes().iter().filter(|node| !node.removed);
-        let can_merge_mixed = view.cluster_version() >= MIXED_MERGES_VERSION
-            && nodes.all(|node| self.peers.is_connected_to(node.id));
+        let can_merge_mixed = nodes.all(|node| self.peers.is_connected_to(node.id));
         let is_mergeable = |keyspace: &&KeyspaceView| {
             let mode = keyspace.options.mode;
             let is_supported = mode == Mode::Strong || mode == Mode::Mixed && can_merge_mixed;

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::replica_ids::node_of;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
@@ -82,7 +81,7 @@ impl Rebalancer {
         let led: Vec<_> = led.filter(|group| group.range != RangeId::META).collect();
         let count = u32::try_from(led.len()).unwrap_or(u32::MAX);
         self.leader_count.store(count, Ordering::Relaxed);
-        if check.at.elapsed() < CHECK_INTERVAL || view.cluster_version() < MOVES_VERSION {
+        if check.at.elapsed() < CHECK_INTERVAL {
             return;
         }
         let lagging = check.start(&led);

@@ -18,7 +18,6 @@ use quorate_types::{Mode, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::required_options;
 use crate::node::rebalance::Rebalancer;
 
 /// Maximum time for all replicas to reach the `Hold` entry. After that the merge is aborted, because
@@ -95,10 +94,7 @@ impl Rebalancer {
             return self.abort_merge(group, merge.number, "a replica is down or lagging");
         }
         let (voters, _) = group.next_voters();
-        // Before cluster version 10, quotas are lifted during a merge.
-        let has_quotas = !view.shares_quotas(keyspace)
-            && required_options::has_quotas(group.shared.machine.lock().options());
-        if !group.has_voters(&voters) || has_quotas {
+        if !group.has_voters(&voters) {
             return;
         }
         match progress.held_at {

@@ -11,7 +11,6 @@ mod load_split;
 mod merges;
 mod moves;
 mod progress;
-mod quota_merge;
 mod range_costs;
 mod range_sizes;
 mod splits;
@@ -131,7 +130,6 @@ impl Rebalancer {
         self.split_busy_ranges(view, &mut last_checks.load);
         self.measure_requested_sizes();
         self.merge_small_ranges(view, &mut last_checks.merges);
-        self.merge_for_quotas(view);
         self.balance_leaders(view, &mut last_checks.leaders);
         self.finish_handoffs(view).await;
         self.track_nodes(view, &mut last_checks.downtimes).await;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
 use quorate_cluster::dead_nodes::with_dead;
 use quorate_cluster::moves::{
-    MOVES_VERSION, NO_NODE, owes_handoff, with_copy_finished, with_fill_finished,
-    with_handoff_finished, with_move_claimed, with_move_ended,
+    NO_NODE, owes_handoff, with_copy_finished, with_fill_finished, with_handoff_finished,
+    with_move_claimed, with_move_ended,
 };
 use quorate_cluster::placement::{PlannedMove, plan_moves};
 use quorate_cluster::replica_ids::node_of;
@@ -177,9 +177,8 @@ impl Rebalancer {
         if !self.groups.get(RangeId::META).is_some_and(|meta| meta.is_leader()) {
             return;
         }
-        if let Some(node) = downtimes.changed_node(&self.peers, view, self.options.rebuild_after)
-            && let Ok(next) = with_dead(view.wire(), node, !view.is_dead(node))
-        {
+        if let Some(node) = downtimes.changed_node(&self.peers, view, self.options.rebuild_after) {
+            let next = with_dead(view.wire(), node, !view.is_dead(node));
             if self.replace_catalog(view, Ok(next)).await && !view.is_dead(node) {
                 tracing::warn!(
                     "node {node} stays unreachable; rebuilding its replicas on other nodes"
@@ -204,7 +203,7 @@ impl Rebalancer {
         }
         // While moves are in progress, plan the next ones without delay.
         let is_due = !view.moving().is_empty() || last_check.elapsed() >= CHECK_INTERVAL;
-        if !is_due || view.cluster_version() < MOVES_VERSION {
+        if !is_due {
             return;
         }
         // The end of the last move may allow the next step of a resize.

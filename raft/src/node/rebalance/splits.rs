@@ -9,7 +9,6 @@ use std::time::Duration;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::splits::with_successor_started;
-use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, End, command};
 use quorate_types::NodeId;
@@ -43,7 +42,7 @@ impl Rebalancer {
                 && group.has_own_entry()
                 // The eventual store must take over the parents' data before they are removed.
                 && self.eventual.get().is_none_or(|it| it.has_inherited(*range))
-                && !self.awaits_follower(&group, view)
+                && !self.awaits_follower(&group)
             {
                 let range = *range;
                 let mark_started = move |base: &wire::Catalog| with_successor_started(base, range);
@@ -54,14 +53,11 @@ impl Rebalancer {
 
     /// Whether a healthy follower may still be applying the log of `successor`'s parent. If the catalog dropped
     /// the parent now, that follower would delete its data and need a snapshot. The successor serves meanwhile.
-    fn awaits_follower(&self, successor: &Group, view: &CatalogView) -> bool {
+    fn awaits_follower(&self, successor: &Group) -> bool {
         let mut missing: Vec<NodeId> = successor.raft.voter_ids().map(node_of).collect();
         missing.retain(|node| *node != self.node && !successor.replication.has_responded(*node));
         let is_any_healthy = missing.iter().any(|node| self.peers.is_healthy(*node));
-        // In earlier versions, a follower that cannot reach the end itself waits for the parent to be dropped.
-        view.cluster_version() >= SKIPPED_SPLITS_VERSION
-            && !missing.is_empty()
-            && successor.split_state.should_await_followers(is_any_healthy)
+        !missing.is_empty() && successor.split_state.should_await_followers(is_any_healthy)
     }
 
     /// Proposes the range's end, once the other nodes expect it and the membership is stable.
