@@ -1,130 +1,109 @@
 //! Streaming text decoder, for files that do not fit in memory.
 
-use std::io::{self, Read};
+use std::io::{self, Cursor, Read};
 
-use crate::text::{Encoding, TextError};
+use encoding_rs::{Decoder, UTF_8};
+
+use crate::text::{BOM_MAX_BYTES, TextError, declared_encoding, decode, position_after};
 
 /// Size of each read from a UTF-16 file.
 const CHUNK_BYTES: usize = 8 << 10;
 
-/// Reads a UTF-8 or UTF-16 file as UTF-8 without a byte-order mark.
+/// Reads a UTF-8 file, or a UTF-16 file with a byte-order mark, as UTF-8 without a mark.
 ///
-/// UTF-8 input passes through unvalidated: the caller checks each line with [`text_of`](crate::text_of), and
-/// can thus report its line number. Invalid UTF-16 yields an `InvalidData` error that wraps a [`TextError`].
-#[derive(Debug)]
+/// UTF-8 input passes through unvalidated: the caller checks each line, and can thus report its number. Invalid
+/// UTF-16 yields the text before it, and then always an `InvalidData` error that wraps a [`TextError`]. A zero in
+/// the first two bytes, as in UTF-16 without a mark, is such an error too.
 pub struct TextReader<R> {
     source: R,
-    /// `None` until the first read.
-    encoding: Option<Encoding>,
-    /// Buffered UTF-8 output. The bytes from `consumed` on have not been returned yet.
-    ready: Vec<u8>,
-    consumed: usize,
-    /// UTF-16 bytes not decoded yet, such as an incomplete character.
-    undecoded: Vec<u8>,
+    state: State,
+    /// Output that has not been returned yet.
+    ready: Cursor<Vec<u8>>,
+    /// The position after the UTF-16 that has been decoded.
     line: u64,
     column: u64,
+}
+
+/// What follows the output in [`TextReader::ready`].
+enum State {
+    Start,
+    Utf8,
+    Utf16(Decoder),
+    End,
+    Failed(TextError),
 }
 
 impl<R: Read> TextReader<R> {
     /// Wraps a reader that is positioned at the start of the file.
     pub const fn new(source: R) -> Self {
-        Self {
-            source,
-            encoding: None,
-            ready: Vec::new(),
-            consumed: 0,
-            undecoded: Vec::new(),
-            line: 1,
-            column: 1,
-        }
+        Self { source, state: State::Start, ready: Cursor::new(Vec::new()), line: 1, column: 1 }
     }
 
-    fn detect_encoding(&mut self) -> io::Result<Encoding> {
-        let mut start = Vec::new();
-        self.source.by_ref().take(4).read_to_end(&mut start)?;
-        let (encoding, bom_len) = Encoding::detect(&start).map_err(invalid)?;
-        start.drain(..bom_len);
-        match encoding {
-            Encoding::Utf8 => self.ready = start,
-            Encoding::Utf16Little | Encoding::Utf16Big => self.undecoded = start,
-        }
-        self.encoding = Some(encoding);
-        Ok(encoding)
+    /// Reads `length` bytes, or fewer at the end of the file.
+    fn read_source(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(length);
+        self.source.by_ref().take(length as u64).read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
-    /// Decodes more UTF-16 into `ready`, which stays empty only at the end of the file.
-    fn decode(&mut self, encoding: Encoding) -> io::Result<()> {
-        self.ready.clear();
-        self.consumed = 0;
-        while self.ready.is_empty() {
-            let limit = CHUNK_BYTES as u64;
-            let read = self.source.by_ref().take(limit).read_to_end(&mut self.undecoded)?;
-            let is_end = read < CHUNK_BYTES;
-            self.decode_rest(encoding, is_end)?;
-            if is_end {
-                break;
+    fn read_mark(&mut self) -> io::Result<()> {
+        let start = self.read_source(BOM_MAX_BYTES)?;
+        match declared_encoding(&start) {
+            Err(error) => self.state = State::Failed(error),
+            Ok(_) if matches!(start[..], [0, ..] | [_, 0, ..]) => {
+                self.state = State::Failed(TextError::ZeroByte);
+            }
+            Ok((encoding, bom_len)) if encoding == UTF_8 => {
+                (self.state, self.ready) = (State::Utf8, Cursor::new(start[bom_len..].to_vec()));
+            }
+            Ok((encoding, bom_len)) => {
+                self.state = State::Utf16(encoding.new_decoder_without_bom_handling());
+                self.decode_chunk(&start[bom_len..], false);
             }
         }
         Ok(())
     }
 
-    fn decode_rest(&mut self, encoding: Encoding, is_end: bool) -> io::Result<()> {
-        let (pairs, odd) = self.undecoded.as_chunks::<2>();
-        let mut units: Vec<u16> = pairs.iter().map(|pair| encoding.unit(*pair)).collect();
-        let mut kept = odd.len();
-        // Keep a trailing high surrogate until its low surrogate arrives.
-        if !is_end && units.last().is_some_and(|last| (0xd800..0xdc00).contains(last)) {
-            units.pop();
-            kept += 2;
+    /// Replaces `ready` with the text of the next UTF-16 bytes.
+    fn decode_chunk(&mut self, bytes: &[u8], is_last: bool) {
+        let State::Utf16(decoder) = &mut self.state else { return };
+        let decoded = decode(decoder, bytes, is_last);
+        let is_valid = decoded.is_ok();
+        let (Ok(text) | Err(text)) = decoded;
+        (self.line, self.column) = match position_after(&text) {
+            (1, column) => (self.line, self.column + column - 1),
+            (line, column) => (self.line + line - 1, column),
+        };
+        self.ready = Cursor::new(text.into_bytes());
+        if !is_valid {
+            let (line, column) = (self.line, self.column);
+            self.state = State::Failed(TextError::NotUtf16 { line, column });
+        } else if is_last {
+            self.state = State::End;
         }
-        for character in char::decode_utf16(units) {
-            let character = character.map_err(|_| self.invalid_utf16())?;
-            let mut bytes = [0; 4];
-            let text = character.encode_utf8(&mut bytes);
-            self.ready.extend_from_slice(text.as_bytes());
-            if character == '\n' {
-                (self.line, self.column) = (self.line + 1, 1);
-            } else {
-                self.column += 1;
-            }
-        }
-        if is_end && kept > 0 {
-            return Err(self.invalid_utf16());
-        }
-        let used = self.undecoded.len() - kept;
-        self.undecoded.drain(..used);
-        Ok(())
     }
-
-    fn invalid_utf16(&self) -> io::Error {
-        invalid(TextError::NotUtf16 { line: self.line, column: self.column })
-    }
-}
-
-fn invalid(error: TextError) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 impl<R: Read> Read for TextReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        if to.is_empty() {
-            return Ok(0);
-        }
-        let encoding = match self.encoding {
-            Some(encoding) => encoding,
-            None => self.detect_encoding()?,
-        };
-        if self.consumed == self.ready.len() {
-            match encoding {
-                Encoding::Utf8 => return self.source.read(to),
-                Encoding::Utf16Little | Encoding::Utf16Big => self.decode(encoding)?,
+        loop {
+            let count = self.ready.read(to)?;
+            if count > 0 || to.is_empty() {
+                return Ok(count);
+            }
+            match self.state {
+                State::Start => self.read_mark()?,
+                State::Utf8 => return self.source.read(to),
+                State::Utf16(_) => {
+                    let bytes = self.read_source(CHUNK_BYTES)?;
+                    self.decode_chunk(&bytes, bytes.len() < CHUNK_BYTES);
+                }
+                State::End => return Ok(0),
+                State::Failed(error) => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+                }
             }
         }
-        let ready = &self.ready[self.consumed..];
-        let count = ready.len().min(to.len());
-        to[..count].copy_from_slice(&ready[..count]);
-        self.consumed += count;
-        Ok(count)
     }
 }
 
@@ -177,5 +156,21 @@ mod tests {
         check(b"\xff\xfea\0\n\0b");
         check(b"\xff\xfea\0\n\0\x00\xd8b\0");
         check(b"\xff\xfe\0\0a\0\0\0");
+        check(b"\xff\xfe\x00\xdc");
+        check(b"\xff\xfe\x3d\xd8");
+    }
+
+    #[test]
+    fn invalid_utf_16_ends_the_text_at_its_position() {
+        let text = format!("{}{}", "a\n".repeat(CHUNK_BYTES), "b".repeat(CHUNK_BYTES));
+        let units = [0xfeff].into_iter().chain(text.encode_utf16()).chain([0xdc00, 0x61]);
+        let bytes: Vec<u8> = units.flat_map(u16::to_le_bytes).collect();
+        let (mut reader, mut found) = (TextReader::new(&bytes[..]), Vec::new());
+        // A second attempt must not continue after the invalid character.
+        for _ in 0..2 {
+            let error = reader.read_to_end(&mut found).unwrap_err().to_string();
+            assert!(error.starts_with("line 8193, column 8193: invalid UTF-16"), "{error}");
+            assert!(found == text.as_bytes());
+        }
     }
 }

@@ -1,13 +1,14 @@
-//! Decodes a file's bytes as UTF-8, with or without a byte-order mark, or as UTF-16.
+//! Decodes a file's bytes as UTF-8, or as UTF-16 if a byte-order mark declares it.
 //!
-//! Legacy code pages have no mark and are never guessed: such text is rejected with a line and column.
+//! No encoding is guessed: a legacy code page, or UTF-16 without a mark, is rejected.
 
 use std::borrow::Cow;
 
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use thiserror::Error;
 
-/// The byte-order mark that some editors write at the start of a UTF-8 file.
-const UTF_8_BOM: &[u8] = b"\xef\xbb\xbf";
+/// The length of the longest byte-order mark, which is that of UTF-32.
+pub(crate) const BOM_MAX_BYTES: usize = 4;
 
 /// Why bytes could not be decoded as text. Lines and columns start at 1; columns count characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -25,102 +26,66 @@ pub enum TextError {
     /// UTF-32, which no editor writes by default.
     #[error("the file is UTF-32; save it as UTF-8")]
     Utf32,
+    /// A zero byte in a file without a byte-order mark. ASCII text in UTF-16 is valid UTF-8, and would be misread.
+    #[error(
+        "the file has zero bytes: it is UTF-16 without a byte-order mark, or is not text; \
+         save it as UTF-8"
+    )]
+    ZeroByte,
 }
 
-/// A supported text encoding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
-    /// UTF-8, which includes ASCII.
-    Utf8,
-    /// Little-endian UTF-16, as used on Windows.
-    Utf16Little,
-    /// Big-endian UTF-16.
-    Utf16Big,
+/// The encoding that the byte-order mark at the start of a file declares, and the mark's length in bytes.
+/// Without a mark, they are UTF-8 and 0.
+pub(crate) fn declared_encoding(start: &[u8]) -> Result<(&'static Encoding, usize), TextError> {
+    match start {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
+        _ => Ok(Encoding::for_bom(start).unwrap_or((UTF_8, 0))),
+    }
 }
 
-impl Encoding {
-    /// Detects a file's encoding and the length of its byte-order mark. `start` is the file's first four
-    /// bytes, or the whole file if it is shorter.
-    pub(crate) fn detect(start: &[u8]) -> Result<(Self, usize), TextError> {
-        match start {
-            [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
-            [0xff, 0xfe, ..] => Ok((Self::Utf16Little, 2)),
-            [0xfe, 0xff, ..] => Ok((Self::Utf16Big, 2)),
-            // No mark: detect UTF-16 by the zero byte of an ASCII character. UTF-8 text does not start so.
-            [1..=0x7f, 0, _, 0] | [1..=0x7f, 0] => Ok((Self::Utf16Little, 0)),
-            [0, 1..=0x7f, 0, _] | [0, 1..=0x7f] => Ok((Self::Utf16Big, 0)),
-            start if start.starts_with(UTF_8_BOM) => Ok((Self::Utf8, UTF_8_BOM.len())),
-            _ => Ok((Self::Utf8, 0)),
-        }
-    }
-
-    /// Combines two bytes into a UTF-16 code unit.
-    pub(crate) const fn unit(self, pair: [u8; 2]) -> u16 {
-        match self {
-            Self::Utf16Big => u16::from_be_bytes(pair),
-            Self::Utf8 | Self::Utf16Little => u16::from_le_bytes(pair),
-        }
-    }
+/// Decodes the next part of a file. Invalid input is not replaced: `Err` holds the text before it.
+pub(crate) fn decode(decoder: &mut Decoder, bytes: &[u8], is_last: bool) -> Result<String, String> {
+    let max_bytes = decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+    let mut text = String::with_capacity(max_bytes.expect("the input is in memory"));
+    let (result, _) = decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
+    if result == DecoderResult::InputEmpty { Ok(text) } else { Err(text) }
 }
 
 /// Decodes a file's bytes, dropping any byte-order mark.
 ///
 /// # Errors
 ///
-/// [`TextError`], with the position.
+/// [`TextError`], with the position of an invalid character.
 pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
-    let (encoding, bom_len) = Encoding::detect(&bytes[..bytes.len().min(4)])?;
+    let (encoding, bom_len) = declared_encoding(bytes)?;
     let bytes = &bytes[bom_len..];
-    match encoding {
-        Encoding::Utf8 => match std::str::from_utf8(bytes) {
-            Ok(text) => Ok(Cow::Borrowed(text)),
-            Err(error) => Err(not_utf8(bytes, error.valid_up_to())),
-        },
-        Encoding::Utf16Little | Encoding::Utf16Big => utf_16(bytes, encoding).map(Cow::Owned),
+    if bom_len == 0 && bytes.contains(&0) {
+        return Err(TextError::ZeroByte);
     }
+    if encoding == UTF_8 {
+        let text = std::str::from_utf8(bytes);
+        return text.map(Cow::Borrowed).map_err(|error| not_utf8(bytes, error.valid_up_to()));
+    }
+    let text = decode(&mut encoding.new_decoder_without_bom_handling(), bytes, true);
+    text.map(Cow::Owned).map_err(|before| {
+        let (line, column) = position_after(&before);
+        TextError::NotUtf16 { line, column }
+    })
 }
 
-/// Like [`text_of`], but reuses the buffer if it is UTF-8 without a mark.
+/// Like [`text_of`], but returns an owned text.
 ///
 /// # Errors
 ///
-/// [`TextError`], with the position.
+/// [`TextError`], with the position of an invalid character.
 pub fn into_text(bytes: Vec<u8>) -> Result<String, TextError> {
-    let (encoding, bom_len) = Encoding::detect(&bytes[..bytes.len().min(4)])?;
-    if encoding != Encoding::Utf8 || bom_len > 0 {
-        return text_of(&bytes).map(Cow::into_owned);
-    }
-    String::from_utf8(bytes).map_err(|error| {
-        let at = error.utf8_error().valid_up_to();
-        not_utf8(error.as_bytes(), at)
-    })
+    text_of(&bytes).map(Cow::into_owned)
 }
 
 fn not_utf8(bytes: &[u8], at: usize) -> TextError {
     let (line, column) = position_after(&String::from_utf8_lossy(&bytes[..at]));
     let byte = bytes.get(at).copied().unwrap_or_default();
     TextError::NotUtf8 { line, column, byte }
-}
-
-fn utf_16(bytes: &[u8], encoding: Encoding) -> Result<String, TextError> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let units = pairs.iter().map(|pair| encoding.unit(*pair));
-    let mut text = String::with_capacity(pairs.len());
-    for character in char::decode_utf16(units) {
-        match character {
-            Ok(character) => text.push(character),
-            Err(_) => return Err(not_utf16(&text)),
-        }
-    }
-    if !rest.is_empty() {
-        return Err(not_utf16(&text));
-    }
-    Ok(text)
-}
-
-fn not_utf16(before: &str) -> TextError {
-    let (line, column) = position_after(before);
-    TextError::NotUtf16 { line, column }
 }
 
 /// The one-based line and column of the position just after `text`.
@@ -155,18 +120,23 @@ mod tests {
 
     #[test]
     fn a_text_is_the_same_in_all_encodings_that_editors_write() {
-        let text = "a: \"\u{e9}\u{1f600}\"\r\nb: 1\n";
-        check(text.as_bytes(), Ok(text));
-        check(&[UTF_8_BOM, text.as_bytes()].concat(), Ok(text));
-        let (little, big) = (utf_16_of(text, u16::to_le_bytes), utf_16_of(text, u16::to_be_bytes));
-        check(&[b"\xff\xfe", &little[..]].concat(), Ok(text));
-        check(&[b"\xfe\xff", &big[..]].concat(), Ok(text));
-        check(&little, Ok(text));
-        check(&big, Ok(text));
-        for short in ["", "1", "{}", "\"\u{e9}\""] {
-            check(short.as_bytes(), Ok(short));
-            check(&utf_16_of(short, u16::to_le_bytes), Ok(short));
+        for text in ["", "1", "{}", "a: \"\u{e9}\u{1f600}\u{fffd}\"\r\nb: 1\r"] {
+            let marked = format!("\u{feff}{text}");
+            check(text.as_bytes(), Ok(text));
+            check(marked.as_bytes(), Ok(text));
+            check(&utf_16_of(&marked, u16::to_le_bytes), Ok(text));
+            check(&utf_16_of(&marked, u16::to_be_bytes), Ok(text));
         }
+    }
+
+    #[test]
+    fn utf_16_needs_a_byte_order_mark() {
+        for text in ["1", "a: 1\n", "\u{e9}", "\u{416}: 1\n"] {
+            check(&utf_16_of(text, u16::to_le_bytes), Err("UTF-16 without a byte-order mark"));
+            check(&utf_16_of(text, u16::to_be_bytes), Err("UTF-16 without a byte-order mark"));
+        }
+        // After a mark, a zero byte is a character.
+        check("\u{feff}a\0b".as_bytes(), Ok("a\0b"));
     }
 
     #[test]
@@ -177,7 +147,7 @@ mod tests {
         check(b"\xff\xfea\0\n\0b", Err("line 2, column 1: invalid UTF-16"));
         check(b"\xff\xfea\0\x00\xd8b\0", Err("line 1, column 2: invalid"));
         check(b"\xff\xfe\0\0a\0\0\0", Err("UTF-32"));
-        // A zero byte inside this text is a character, not a sign of UTF-16.
-        check(b"a\0b", Ok("a\0b"));
+        check(b"\xfe\xff\0a\xdc\x00\0b", Err("line 1, column 2: invalid UTF-16"));
+        check(b"\xff\xfea\0b\0\x3d\xd8", Err("line 1, column 3: invalid UTF-16"));
     }
 }

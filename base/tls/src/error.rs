@@ -40,7 +40,10 @@ pub enum Problem {
     #[error("is empty")]
     Empty,
     /// The file is not in PEM format.
-    #[error("is not PEM, the text format for certificates and keys")]
+    #[error(
+        "is not PEM, the text format for certificates and keys, in UTF-8 or in UTF-16 with a \
+         byte-order mark"
+    )]
     NotPem {
         /// Whether the file looks like DER.
         is_der: bool,

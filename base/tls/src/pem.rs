@@ -36,13 +36,9 @@ pub(crate) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Proble
 
 /// Decodes the text and normalizes line endings and whitespace.
 pub(crate) fn text(bytes: &[u8]) -> Result<String, Problem> {
-    let text = match bytes {
-        [] => return Err(Problem::Empty),
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
-        bytes => String::from_utf8_lossy(bytes).into_owned(),
-    };
+    // A byte-order mark overrides UTF-8. Invalid characters become U+FFFD, which is harmless in the comments
+    // between blocks, and an error inside one.
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
     if !text.contains(BEGIN) {
         return Err(if text.trim().is_empty() {
             Problem::Empty
@@ -54,13 +50,6 @@ pub(crate) fn text(bytes: &[u8]) -> Result<String, Problem> {
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let lines = text.split(['\n', '\r', '\u{feff}']).map(str::trim);
     Ok(lines.filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect())
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-    char::decode_utf16(units)
-        .map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER))
-        .collect()
 }
 
 fn problem(error: Error) -> Problem {
@@ -114,6 +103,7 @@ mod tests {
             format!("\u{feff}{certificate}\u{feff}{second}").into_bytes(),
             format!("{}{second}", certificate.trim_end()).into_bytes(),
             format!("{key}{two}").into_bytes(),
+            [&b"friendlyName: caf\xe9\n"[..], two.as_bytes()].concat(),
             wide(&two, u16::to_le_bytes, [0xff, 0xfe]),
             wide(&two, u16::to_be_bytes, [0xfe, 0xff]),
         ] {
@@ -130,11 +120,17 @@ mod tests {
         let half = &certificate[..certificate.len() / 2];
         let garbled = certificate.replacen("MII", "M!!", 1);
         let der = certificates(certificate.as_bytes()).unwrap();
+        let unmarked: Vec<u8> = certificate.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let lone_surrogate =
+            [&b"\xff\xfe"[..], &unmarked[..100], b"\x00\xdc", &unmarked[100..]].concat();
         for (bytes, cause) in [
             (&b""[..], "is empty"),
             (b" \r\n", "is empty"),
             (b"hello", "is not PEM"),
-            (b"\xff\xfe\xff", "is empty"),
+            (b"\xff\xfe", "is empty"),
+            (b"\xff\xfe\xff", "is not PEM"),
+            (&unmarked, "UTF-16 with a byte-order mark"),
+            (&lone_surrogate, "not base64"),
             (&der[0], "is not PEM"),
             (half.as_bytes(), "is truncated"),
             (garbled.as_bytes(), "not base64"),

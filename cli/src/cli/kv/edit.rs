@@ -97,7 +97,8 @@ fn format_conflict(siblings: &[&Entry]) -> Vec<u8> {
 /// Converts the edited file to a value. Strips the editor's final newline unless a sibling had one.
 fn parse_edited(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
     // If all values are text, decode whichever encoding the editor saved. Otherwise keep the raw bytes.
-    let are_texts = siblings.iter().all(|sibling| std::str::from_utf8(&sibling.value).is_ok());
+    let is_text = |value: &[u8]| std::str::from_utf8(value).is_ok() && !value.contains(&0);
+    let are_texts = siblings.iter().all(|sibling| is_text(&sibling.value));
     let text = if are_texts {
         text_of(edited).map_err(|error| unresolved(error.to_string()))?
     } else {

@@ -1,28 +1,28 @@
-//! Extracts the etcd snapshot from a zip archive, as k3s, RKE2 and RKE write them, in constant memory.
+//! Extracts the etcd snapshot from a zip archive, as k3s, RKE2 and RKE write them.
 //!
-//! The snapshot is recognized by its content. The names in the archive are never used.
+//! The snapshot is recognized by its content. It is streamed, and no name in the archive is used as a path.
 
-mod directory;
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
-use flate2::bufread::DeflateDecoder;
+use zip::ZipArchive;
+use zip::read::{ArchiveOffset, Config};
+use zip::result::ZipError;
 
 use crate::error::TransferError;
 use crate::input::{BUFFER_BYTES, unpacked_max_bytes};
 use crate::records::invalid;
-use directory::{Entry, corrupt};
 
 /// The magic number of bbolt, etcd's storage engine, and the offset at which it ends.
 const BOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 const BOLT_MAGIC_END: u64 = 20;
-/// Compression methods.
-const STORED: u64 = 0;
-const DEFLATED: u64 = 8;
+/// Maximum number of files in an archive.
+const ENTRIES_MAX: usize = 1000;
 
 /// Whether a path names a zip archive, by its extension.
 pub fn is_zip(path: &Path) -> bool {
@@ -42,52 +42,55 @@ pub fn unzip_snapshot(
 ) -> Result<(), TransferError> {
     let file = File::open(path).map_err(|error| TransferError::file("open", path, error))?;
     let refuse = |error: io::Error| invalid(path, error.to_string());
-    let entry = find_snapshot(&file).map_err(refuse)?;
-    // One byte more reveals an entry that is larger than it claims.
-    let mut content = open_entry(&file, &entry).map_err(refuse)?.take(entry.unpacked_bytes + 1);
-    let (mut buffer, mut hasher) = (vec![0; BUFFER_BYTES], crc32fast::Hasher::new());
-    while let length @ 1.. = content.read(&mut buffer).map_err(refuse)? {
-        hasher.update(&buffer[..length]);
+    let max_bytes = unpacked_max_bytes(file.metadata().map_err(refuse)?.len());
+    // Nothing may precede the archive, or a truncated one could be mistaken for an archive stored inside it.
+    let config = Config { archive_offset: ArchiveOffset::Known(0) };
+    let mut archive = ZipArchive::with_config(config, file).map_err(corrupt).map_err(refuse)?;
+    let index = find_snapshot(&mut archive).map_err(refuse)?;
+    let entry = archive.by_index(index).map_err(corrupt).map_err(refuse)?;
+    let size_bytes = entry.size();
+    if size_bytes > max_bytes {
+        return Err(refuse(unsupported(format!(
+            "its snapshot has {size_bytes} bytes, and the limit for this archive is {max_bytes}"
+        ))));
+    }
+    // One byte more reveals an entry that is larger than it claims. The read at its end verifies the checksum.
+    let (mut content, mut buffer) = (entry.take(size_bytes + 1), vec![0; BUFFER_BYTES]);
+    while let length @ 1.. = content.read(&mut buffer).map_err(corrupt).map_err(refuse)? {
         let written = target.write_all(&buffer[..length]);
         written.map_err(|error| TransferError::file("extract a snapshot to", target_dir, error))?;
     }
-    if content.limit() != 1 || u64::from(hasher.finalize()) != entry.crc {
-        return Err(refuse(corrupt()));
+    if content.limit() != 1 {
+        return Err(refuse(corrupt("the snapshot does not have its declared size")));
     }
     Ok(())
 }
 
-/// Finds the only snapshot, and checks its declared size.
-fn find_snapshot(file: &File) -> io::Result<Entry> {
-    let refuse = |problem: &str| io::Error::other(format!("{problem}; extract the archive first"));
+/// Returns the index of the only snapshot.
+fn find_snapshot(archive: &mut ZipArchive<File>) -> io::Result<usize> {
+    if archive.len() > ENTRIES_MAX {
+        return Err(unsupported(format!("it has more than {ENTRIES_MAX} files")));
+    }
     let mut found = None;
-    for entry in directory::entries(file)? {
-        if entry.is_encrypted || ![STORED, DEFLATED].contains(&entry.method) {
-            return Err(refuse("a file is encrypted, or compressed other than with Deflate"));
-        }
+    for index in 0..archive.len() {
+        let entry = archive.by_index(index).map_err(|error| match error {
+            ZipError::Io(_) | ZipError::InvalidArchive(_) => corrupt(error),
+            _ => unsupported("a file is encrypted, or compressed other than with Deflate"),
+        })?;
         let mut start = Vec::new();
-        open_entry(file, &entry)?.take(BOLT_MAGIC_END).read_to_end(&mut start)?;
+        entry.take(BOLT_MAGIC_END).read_to_end(&mut start).map_err(corrupt)?;
         let is_snapshot = start.len() as u64 == BOLT_MAGIC_END && start.ends_with(&BOLT_MAGIC);
-        if is_snapshot && found.replace(entry).is_some() {
-            return Err(refuse("it has several etcd snapshots"));
+        if is_snapshot && found.replace(index).is_some() {
+            return Err(unsupported("it has several etcd snapshots"));
         }
     }
-    let entry = found.ok_or_else(|| refuse("it has no etcd snapshot"))?;
-    let max_bytes = unpacked_max_bytes(file.metadata()?.len());
-    if entry.unpacked_bytes > max_bytes {
-        let size_bytes = entry.unpacked_bytes;
-        return Err(refuse(&format!(
-            "its snapshot has {size_bytes} bytes, and the limit for this archive is {max_bytes}"
-        )));
-    }
-    Ok(entry)
+    found.ok_or_else(|| unsupported("it has no etcd snapshot"))
 }
 
-fn open_entry<'a>(mut file: &'a File, entry: &Entry) -> io::Result<Box<dyn Read + 'a>> {
-    file.seek(SeekFrom::Start(entry.offset))?;
-    let packed = BufReader::with_capacity(BUFFER_BYTES, file.take(entry.packed_bytes));
-    Ok(match entry.method {
-        STORED => Box::new(packed),
-        _ => Box::new(DeflateDecoder::new(packed)),
-    })
+fn corrupt(cause: impl Display) -> io::Error {
+    io::Error::other(format!("the zip archive is truncated or corrupt: {cause}"))
+}
+
+fn unsupported(problem: impl Display) -> io::Error {
+    io::Error::other(format!("{problem}; extract the archive first"))
 }
