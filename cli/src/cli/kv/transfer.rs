@@ -14,7 +14,7 @@ use quorate_client::{Client, ReadOptions, ScanOptions};
 use quorate_proto::options::from_wire;
 use quorate_transfer::{
     self as transfer, ImportOptions, ImportSummary, Input, Levels, Observer, PipelinedStore,
-    RecordOptions, SkipKind, Target, TransferError,
+    RecordOptions, SkipKind, Target, TransferError, ValueEncoding,
 };
 use quorate_types::config_keys::CONFIG_FOLDERS;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, format_duration};
@@ -80,6 +80,9 @@ pub(in crate::cli) struct ImportArgs {
     /// Whether quotes enclose the cells of a table (on) or are text (off) [default: on, unless that is ambiguous]
     #[arg(long, value_name = "MODE", value_parser = ["on", "off"], conflicts_with = "from_etcd")]
     quoting: Option<String>,
+    /// How the values in a JSON list of keys and values are written [default: base64 if the entries have Consul's `flags`]
+    #[arg(long, value_name = "ENCODING", value_parser = ["base64", "text"], conflicts_with = "from_etcd")]
+    value_encoding: Option<String>,
     /// Follow symbolic links instead of skipping them
     #[arg(long)]
     follow_links: bool,
@@ -164,6 +167,10 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
             text_fields: args.text_field,
             quoting: args.quoting.map(|mode| mode == "on"),
             decimal_separator: args.decimal_separator.and_then(|it| it.chars().next()),
+            value_encoding: args.value_encoding.map(|name| match name.as_str() {
+                "base64" => ValueEncoding::Base64,
+                _ => ValueEncoding::Text,
+            }),
         },
     };
     if !args.plain_secrets {

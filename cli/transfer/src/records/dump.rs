@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::json_stream::{JsonStream, malformed};
-use super::{Record, RecordOptions, Records, invalid, read_error};
+use super::{Record, RecordOptions, Records, ValueEncoding, invalid, read_error};
 use crate::error::TransferError;
 use crate::fields::ParsedLine;
 use crate::input::{Input, Text};
@@ -78,17 +78,18 @@ fn decode(field: &str, text: &str) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// Decodes a value of a list without `flags`. It could be any list of pairs, and a plain value such as `8080` is
-/// valid base64 too, but hardly ever that of text.
-fn decode_text(value: &str) -> io::Result<Bytes> {
-    let is_text = |text: &str| text.chars().all(|it| !it.is_control() || "\t\n\r".contains(it));
-    let bytes = decode("value", value).ok().filter(|it| std::str::from_utf8(it).is_ok_and(is_text));
-    bytes.ok_or_else(|| {
-        malformed(
-            "it has no `flags`, and `value` is not text in base64; for plain values, use \
-             `jq -c '.[]' FILE | quorate import -`; for binary ones in base64, add `\"flags\": 0`",
-        )
-    })
+/// Decodes a value of a list. Only `flags` identify Consul's format, and a plain value such as `8080` is valid
+/// base64 too.
+fn list_value(text: String, encoding: Option<ValueEncoding>) -> io::Result<Bytes> {
+    match encoding {
+        Some(ValueEncoding::Base64) => decode("value", &text),
+        Some(ValueEncoding::Text) => Ok(text.into()),
+        None if text.is_empty() => Ok(Bytes::new()),
+        None => Err(malformed(
+            "it has no `flags`, so `value` may or may not be base64; \
+             use --value-encoding base64 or --value-encoding text",
+        )),
+    }
 }
 
 /// One pass over a dump.
@@ -101,12 +102,12 @@ struct DumpReader {
     number: u64,
     /// Whether etcd reported that the range has more keys than the dump.
     has_more: bool,
-    /// Whether a value was taken for base64 although its entry has no `flags`.
-    has_guessed: bool,
+    /// The user's choice for the values of a list.
+    value_encoding: Option<ValueEncoding>,
 }
 
 impl DumpReader {
-    fn start(text: Text, format: Format) -> io::Result<Self> {
+    fn start(text: Text, format: Format, options: &RecordOptions) -> io::Result<Self> {
         let stream = JsonStream::new(text);
         let mut reader = Self {
             stream,
@@ -114,7 +115,7 @@ impl DumpReader {
             is_in_list: false,
             number: 0,
             has_more: false,
-            has_guessed: false,
+            value_encoding: options.value_encoding,
         };
         reader.stream.expect(if format == Format::Consul { b'[' } else { b'{' })?;
         reader.is_in_list = format == Format::Consul || reader.find_etcd_list()?;
@@ -154,12 +155,8 @@ impl DumpReader {
         Ok(match self.format {
             Format::Consul => {
                 let ConsulEntry { key, flags, value } = self.stream.value()?;
-                let value = value.unwrap_or_default();
-                self.has_guessed |= flags.is_none() && !value.is_empty();
-                let value = match flags {
-                    Some(_) => decode("value", &value)?,
-                    None => decode_text(&value)?,
-                };
+                let encoding = self.value_encoding.or(flags.map(|_| ValueEncoding::Base64));
+                let value = list_value(value.unwrap_or_default(), encoding)?;
                 Entry { key: key.into(), value, has_metadata: flags.is_some_and(|it| it != 0) }
             }
             Format::Etcd => {
@@ -173,8 +170,8 @@ impl DumpReader {
 }
 
 /// Reads all of a dump, and returns what the user should know about it.
-fn validate(text: Text, format: Format) -> io::Result<Vec<String>> {
-    let mut reader = DumpReader::start(text, format)?;
+fn validate(text: Text, format: Format, options: &RecordOptions) -> io::Result<Vec<String>> {
+    let mut reader = DumpReader::start(text, format, options)?;
     let (mut has_values, mut with_metadata) = (false, 0_u64);
     while let Some(entry) = reader.next_entry()? {
         has_values |= !entry.value.is_empty();
@@ -190,9 +187,6 @@ fn validate(text: Text, format: Format) -> io::Result<Vec<String>> {
             Format::Consul => format!("the flags of {with_metadata} key(s) are not imported"),
             Format::Etcd => format!("{with_metadata} key(s) with a lease become permanent keys"),
         });
-    }
-    if reader.has_guessed {
-        notices.push("the values are decoded from base64, as in a dump of Consul".to_owned());
     }
     if reader.has_more {
         notices.push("the file has only some keys of its range: etcdctl had a --limit".to_owned());
@@ -219,8 +213,8 @@ pub(super) fn open(
     }
     let refuse =
         |error| invalid(path, format!("invalid output of `{}`: {error}", format.command()));
-    let notices = validate(input.text()?, format).map_err(refuse)?;
-    let mut remaining = Some(DumpReader::start(input.text()?, format).map_err(refuse)?);
+    let notices = validate(input.text()?, format, options).map_err(refuse)?;
+    let mut remaining = Some(DumpReader::start(input.text()?, format, options).map_err(refuse)?);
     let records = std::iter::from_fn(move || {
         let mut reader = remaining.take()?;
         let entry = reader.next_entry().transpose()?.map_err(read_error);
@@ -256,9 +250,17 @@ mod tests {
 "#;
 
     fn read(content: impl AsRef<[u8]>) -> Result<(Vec<ParsedLine>, String), String> {
+        read_as(content, None)
+    }
+
+    fn read_as(
+        content: impl AsRef<[u8]>,
+        value_encoding: Option<ValueEncoding>,
+    ) -> Result<(Vec<ParsedLine>, String), String> {
+        let options = RecordOptions { value_encoding, ..RecordOptions::default() };
         let file = tempfile::NamedTempFile::with_suffix(".json").unwrap();
         std::fs::write(&file, content).unwrap();
-        let opened = crate::records::open(&file.path().into(), &RecordOptions::default());
+        let opened = crate::records::open(&file.path().into(), &options);
         let Records { records, notices, .. } = opened.map_err(|error| error.to_string())?;
         Ok((records.map(|it| it.parsed.unwrap()).collect(), notices.join("\n")))
     }
@@ -288,10 +290,10 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_optional_and_null_is_an_empty_value() {
+    fn null_is_an_empty_value() {
         let expected = [("a", "v"), ("b", "")].map(|(key, value)| plain(key.into(), value.into()));
         for text in [
-            r#"[{"key":"a","value":"dg=="},{"key":"b","flags":null,"value":null}]"#,
+            r#"[{"key":"a","flags":0,"value":"dg=="},{"key":"b","flags":null,"value":null}]"#,
             r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"dg=="},{"Key":"b","Value":null}]"#,
             r#"{"kvs":[{"key":"YQ==","value":"dg=="},{"key":"Yg==","value":null}]}"#,
         ] {
@@ -300,9 +302,27 @@ mod tests {
     }
 
     #[test]
+    fn an_option_decides_whether_a_list_without_flags_is_base64() {
+        let list = r#"[{"key":"a","value":"ZERO"}]"#;
+        assert!(read(list).unwrap_err().contains("--value-encoding base64"));
+        for (encoding, value) in [(ValueEncoding::Base64, "dDN"), (ValueEncoding::Text, "ZERO")] {
+            let expected = [plain("a".into(), value.into())];
+            assert_eq!(read_as(list, Some(encoding)).unwrap().0, expected);
+            assert!(read_as(ETCD, Some(encoding)).unwrap_err().contains("only to a JSON list"));
+        }
+        let error = read_as(list.replace("ZERO", "a b"), Some(ValueEncoding::Base64)).unwrap_err();
+        assert!(error.contains("entry 1: `value` is not base64"), "{error}");
+    }
+
+    #[test]
+    fn utf_16_without_a_mark_is_refused() {
+        let unmarked: Vec<u8> = CONSUL.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert!(read(unmarked).unwrap_err().contains("UTF-16 without a byte-order mark"));
+    }
+
+    #[test]
     fn what_is_not_imported_is_reported() {
         assert_eq!(read(CONSUL).unwrap().1, "the flags of 1 key(s) are not imported");
-        assert!(read(r#"[{"key":"a","value":"ZERO"}]"#).unwrap().1.contains("from base64"));
         let notices = read(ETCD).unwrap().1;
         assert!(notices.contains("1 key(s) with a lease") && notices.contains("--limit"));
     }
@@ -320,8 +340,8 @@ mod tests {
     fn errors_name_the_entry_and_the_cause() {
         for (content, expected) in [
             (r#"[{"key":"a","value":"text"}]"#, "entry 1: it has no `flags`"),
-            (r#"[{"key":"a","value":"TRUE"}]"#, "entry 1: it has no `flags`"),
-            (r#"[{"key":"a","value":"plain text"}]"#, "`jq -c"),
+            (r#"[{"key":"a","value":"dg=="}]"#, "entry 1: it has no `flags`"),
+            (r#"[{"key":"a","value":"plain text"}]"#, "--value-encoding text"),
             (r#"[{"key":"a","name":"dg=="}]"#, "entry 1: missing field `value`"),
             (&CONSUL.replace("/wA=", "plain text"), "entry 2: `value` is not base64"),
             (&CONSUL.replace("},", "}"), "entry 1: trailing characters"),

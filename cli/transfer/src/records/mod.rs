@@ -34,6 +34,18 @@ pub struct RecordOptions {
     /// Whether quotes enclose the cells of a table, or are text. `None`: they enclose cells, but a cell that looks
     /// like several rows is an error in TSV, and is reported in CSV.
     pub quoting: Option<bool>,
+    /// How the values in a JSON list of keys and values are written. `None`: in base64 if the entry has Consul's
+    /// `flags`; any other entry with a value is an error.
+    pub value_encoding: Option<ValueEncoding>,
+}
+
+/// How a JSON string represents a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ValueEncoding {
+    /// The string is the value in base64.
+    Base64,
+    /// The string is the value.
+    Text,
 }
 
 impl RecordOptions {
@@ -79,7 +91,8 @@ impl Format {
             "jsonl" | "ndjson" => return Ok(Self::JsonLines),
             _ => {}
         }
-        let start = JsonStream::new(input.text()?).peek().ok().flatten();
+        let start = JsonStream::new(input.text()?).peek();
+        let start = start.map_err(|error| invalid(input.name(), error.to_string()))?;
         match (dump::Format::detect(input)?, start) {
             // A record can start with the same field as etcd's response.
             (_, Some(b'{')) if is_unnamed && options.key_field.is_some() => Ok(Self::JsonLines),
@@ -93,7 +106,12 @@ impl Format {
 
 /// Opens a file. A table or dump is validated completely before its first record is returned.
 pub(super) fn open(input: &Input, options: &RecordOptions) -> Result<Records, TransferError> {
-    match Format::of(input, options)? {
+    let format = Format::of(input, options)?;
+    if options.value_encoding.is_some() && format != Format::Dump(dump::Format::Consul) {
+        let problem = "--value-encoding applies only to a JSON list of keys and values";
+        return Err(invalid(input.name(), problem));
+    }
+    match format {
         Format::Table => table::open(input, options).map_err(|error| match error {
             TransferError::InvalidRecords { path, problem } if input.extension().is_empty() => {
                 invalid(&path, format!("it does not start like JSON, and as a table: {problem}"))
