@@ -530,7 +530,6 @@ impl Inner {
         ));
         let updater = Arc::new(CatalogUpdater::new(
             options.clone(),
-            env.randomness.clone(),
             calls.clone(),
             groups.clone(),
             catalog.clone(),

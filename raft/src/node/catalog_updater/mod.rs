@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use quorate_cluster::catalog::{CATALOG_KEY, CatalogError, CatalogView};
-use quorate_cluster::environment::Randomness;
 use quorate_cluster::transport::{Calls, NODE};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, version_of};
 use quorate_proto::internal as wire;
@@ -57,7 +56,6 @@ enum UpdateOutcome {
 pub(crate) struct CatalogUpdater {
     node: NodeId,
     options: Arc<RaftNodeOptions>,
-    randomness: Arc<dyn Randomness>,
     calls: Arc<Calls>,
     groups: Arc<Groups>,
     catalog: Arc<CatalogStore>,
@@ -69,7 +67,6 @@ pub(crate) struct CatalogUpdater {
 impl CatalogUpdater {
     pub(crate) fn new(
         options: Arc<RaftNodeOptions>,
-        randomness: Arc<dyn Randomness>,
         calls: Arc<Calls>,
         groups: Arc<Groups>,
         catalog: Arc<CatalogStore>,
@@ -78,7 +75,6 @@ impl CatalogUpdater {
         CatalogUpdater {
             node: NodeId(options.node.id),
             options,
-            randomness,
             calls,
             groups,
             catalog,
