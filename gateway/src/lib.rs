@@ -14,7 +14,6 @@
 #![recursion_limit = "256"]
 
 pub mod access;
-pub mod admin;
 mod background;
 mod cache_scan;
 pub mod catalog_changes;
@@ -26,7 +25,6 @@ pub mod health;
 pub mod keyring;
 mod lifecycle;
 pub mod metrics;
-pub mod monitoring;
 mod operations;
 mod planted_bugs;
 mod query;
@@ -40,8 +38,6 @@ pub mod state;
 mod strong;
 pub mod watch;
 
-pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
-pub use admin::status::is_scaled_down;
 pub use causality::Causality;
 pub use eventual::raft_adapter::start_eventual;
 pub use gateway::boxed::Boxed;
@@ -52,6 +48,7 @@ pub use metrics_exporter_prometheus::PrometheusHandle;
 pub use request::admission::Limits;
 pub use request::context::{Context, Forwarded};
 pub use request::errors::{ERROR_DOMAIN, GatewayError, status_of};
+pub use request::receipt::{admin_receipt, as_micros};
 pub use server::connections::ConnectionLimits;
 pub use server::grpc::{ServeError, serve_grpc};
 pub use server::kv::KvService;

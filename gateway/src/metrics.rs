@@ -14,7 +14,6 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::memory::{Budget, BudgetUsage};
 use tonic::Code;
 
-use crate::monitoring;
 use crate::request::admission::Admission;
 
 /// The content type of the Prometheus text format.
@@ -102,7 +101,6 @@ pub fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     let recorder = recorder()?;
     let handle = recorder.handle();
     metrics::set_global_recorder(recorder)?;
-    monitoring::describe_all();
     // `increase()` misses the first increment of a series that does not start at 0.
     counter!("quorate_audit_lost_total").increment(0);
     counter!("quorate_gateway_queue_refused_total").increment(0);

@@ -16,7 +16,7 @@ use quorate_types::limits::MESSAGE_MAX_BYTES;
 use tonic::Status;
 use tonic_health::server::{HealthReporter, health_reporter};
 
-use crate::admin::AdminService;
+use crate::admin::service::AdminService;
 use crate::backup::BackupService;
 
 /// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, `Backup`, health, and reflection (v1

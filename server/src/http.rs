@@ -24,7 +24,6 @@ use quorate_gateway::Gateway;
 use quorate_gateway::access::rules::Rule;
 use quorate_gateway::access::{Principal, origin};
 use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission, observe_memory};
-use quorate_gateway::monitoring;
 use quorate_gateway::request::handler::Handler;
 use quorate_gateway::server::http::serve_port;
 use quorate_gateway::server::port::{HttpVersions, PortService};
@@ -37,7 +36,7 @@ use tonic::Code;
 
 use crate::allowlist::Allowlist;
 use crate::page_rules::page_rule;
-use crate::{api, console};
+use crate::{api, console, monitoring};
 
 /// Maximum time that a readiness probe waits for replicas to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);

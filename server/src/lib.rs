@@ -3,14 +3,14 @@
 //! Start at [`server`], which opens a node's data directory and serves its ports. Simulations and tests
 //! supply their own disks and network, and call [`start_gateway`].
 //!
-//! `grpc` and `http` assemble the routes of the two ports. `admin` and `backup` are gRPC services, `api` is the
-//! HTTP API, `console` is the web console, and `links` replicates keyspaces between clusters. Reads and writes
-//! of keys are implemented in `quorate-gateway`.
+//! `grpc` and `http` assemble the routes of the two ports. [`admin`] serves the requests of operators,
+//! `backup` is a gRPC service, `api` is the HTTP API, `console` is the web console, [`monitoring`] describes the metrics,
+//! and `links` replicates keyspaces between clusters. Reads and writes of keys are implemented in `quorate-gateway`.
 
 #![recursion_limit = "256"]
 
 pub mod address;
-mod admin;
+pub mod admin;
 pub mod allowlist;
 mod api;
 pub mod audit;
@@ -18,6 +18,7 @@ mod backup;
 pub mod certificates;
 mod console;
 mod data_dir;
+mod deadline;
 pub mod dev_network;
 mod file_limit;
 mod grpc;
@@ -27,6 +28,7 @@ pub mod jwt_keys;
 mod leader_changes;
 mod links;
 pub mod memory;
+pub mod monitoring;
 mod node_load;
 mod notify;
 mod page_rules;

@@ -2,9 +2,8 @@
 
 use quorate_cluster::access::Permission;
 use quorate_gateway::access::rules::Rule;
-use quorate_gateway::monitoring;
 
-use crate::{api, console};
+use crate::{api, console, monitoring};
 
 /// The pages of the HTTP port, and their rules.
 const PAGES: [(&str, Rule); 6] = [

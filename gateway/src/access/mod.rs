@@ -385,12 +385,7 @@ impl Authorizer {
     }
 
     /// Whether the caller has any permission on at least some keys with this prefix.
-    pub(crate) fn has_any_grant(
-        &self,
-        principal: &Principal,
-        keyspace: &str,
-        prefix: &[u8],
-    ) -> bool {
+    pub fn has_any_grant(&self, principal: &Principal, keyspace: &str, prefix: &[u8]) -> bool {
         let catalog = self.node.catalog();
         let access = catalog.access();
         if !access.is_enabled() || matches!(principal.credential, Credential::Process) {

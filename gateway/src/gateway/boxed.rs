@@ -9,15 +9,12 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_cluster::access::change::Change;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
-use quorate_cluster::version::ClusterVersion;
 use quorate_eventual::{EventualError, WriteRequest, WriteResult};
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::UpdateError;
 use tokio::time::Instant;
 
 use crate::access::Principal;
-use crate::admin::advice::Overview;
-use crate::admin::repair::Repair;
 use crate::catalog_changes::{CatalogChange, change_catalog, change_topology};
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -123,59 +120,4 @@ boxed! {
         aggregate: v1::change_access_request::Change,
     ) -> Result<Change, GatewayError>;
     fn authorizer.change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
-    fn admin.create_keyspace(
-        request: v1::CreateKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::CreateKeyspaceResponse, GatewayError>;
-    fn admin.alter_keyspace(
-        request: v1::AlterKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::AlterKeyspaceResponse, GatewayError>;
-    fn admin.drop_keyspace(
-        request: v1::DropKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::DropKeyspaceResponse, GatewayError>;
-    fn admin.visible_keyspaces(
-        principal: &'a Principal,
-        request: &'a v1::ListKeyspacesRequest,
-    ) -> Result<v1::ListKeyspacesResponse, GatewayError>;
-    fn admin.create_index(
-        request: v1::CreateIndexRequest,
-        deadline: Instant,
-    ) -> Result<v1::CreateIndexResponse, GatewayError>;
-    fn admin.drop_index(
-        request: v1::DropIndexRequest,
-        deadline: Instant,
-    ) -> Result<v1::DropIndexResponse, GatewayError>;
-    fn admin.list_indexes(
-        request: v1::ListIndexesRequest,
-        deadline: Instant,
-    ) -> Result<v1::ListIndexesResponse, GatewayError>;
-    fn admin.status() -> v1::StatusResponse;
-    fn admin.status_for(principal: &'a Principal) -> v1::StatusResponse;
-    fn admin.overview(principal: &'a Principal) -> Overview;
-    fn admin.explained_hot_key(key: &'a [u8], answer: &'a v1::ExplainResponse) -> Option<v1::HotKey>;
-    fn admin.ranges(request: &'a v1::RangesRequest) -> Result<v1::RangesResponse, GatewayError>;
-    fn admin.move_range(
-        request: &'a v1::MoveRangeRequest,
-        deadline: Instant,
-    ) -> Result<v1::MoveRangeResponse, GatewayError>;
-    fn admin.split_range(
-        request: &'a v1::SplitRangeRequest,
-        deadline: Instant,
-    ) -> Result<v1::SplitRangeResponse, GatewayError>;
-    fn admin.merge_range(
-        request: &'a v1::MergeRangeRequest,
-        deadline: Instant,
-    ) -> Result<v1::MergeRangeResponse, GatewayError>;
-    fn admin.drain_node(
-        request: &'a v1::DrainNodeRequest,
-        deadline: Instant,
-    ) -> Result<v1::DrainNodeResponse, GatewayError>;
-    fn admin.remove_node(
-        request: &'a v1::RemoveNodeRequest,
-        deadline: Instant,
-    ) -> Result<v1::RemoveNodeResponse, GatewayError>;
-    fn admin.finish_upgrade(deadline: Instant) -> Result<ClusterVersion, GatewayError>;
-    fn admin.repair_next(repair: &'a mut Repair) -> Option<v1::RepairProgress>;
 }

@@ -11,6 +11,7 @@ mod leases;
 mod start;
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use quorate_eventual::EventualNode;
 use quorate_proto::v1;
@@ -20,7 +21,6 @@ use quorate_types::{ClientId, NodeId};
 use tokio::sync::watch;
 
 use crate::access::Authorizer;
-use crate::admin::Admin;
 use crate::background::eviction::Evictor;
 use crate::background::indexes::IndexBuilder;
 use crate::causality::Causality;
@@ -37,7 +37,7 @@ use crate::request::errors::GatewayError;
 use crate::request::schema::Schemas;
 use crate::routing::Router;
 use crate::secrets::Secrets;
-use crate::state::recent_latencies::RecentLatencies;
+use crate::state::recent_latencies::{RecentLatencies, RequestKind};
 use crate::state::slow_requests::SlowRequests;
 use crate::strong::StrongPath;
 use crate::strong::read_point::ReadPoints;
@@ -68,12 +68,12 @@ struct Shared {
     admission: Admission,
     schemas: Arc<Schemas>,
     keyring: Arc<Keyring>,
-    latencies: Arc<RecentLatencies>,
+    latencies: RecentLatencies,
     meters: Meters,
     slow_requests: SlowRequests,
     lifecycle: Arc<Lifecycle>,
     router: Arc<Router>,
-    health: Arc<NodeHealth>,
+    health: NodeHealth,
     causality: Arc<Causality>,
     read_points: Arc<ReadPoints>,
     strong: Arc<StrongPath>,
@@ -81,7 +81,6 @@ struct Shared {
     operations: Arc<Operations>,
     secrets: Arc<Secrets>,
     authorizer: Arc<Authorizer>,
-    admin: Arc<Admin>,
     index_builder: Arc<IndexBuilder>,
     watches: Arc<Watches>,
     /// Keeps the eviction task running.
@@ -185,9 +184,9 @@ impl Gateway {
         &self.shared.authorizer
     }
 
-    /// Serves the requests of operators.
-    pub fn admin(&self) -> &Arc<Admin> {
-        &self.shared.admin
+    /// The latencies of this node's latest gets or puts at a level.
+    pub fn recent_latencies(&self, is_put: bool, rung: &v1::Rung) -> Vec<Duration> {
+        self.shared.latencies.recent(RequestKind::new(is_put, rung))
     }
 
     /// Advances indexes through their states.

@@ -7,7 +7,6 @@ use quorate_raft::{ForwardHandler, RaftNode};
 
 use super::Shared;
 use crate::access::Authorizer;
-use crate::admin::Admin;
 use crate::background::eviction::Evictor;
 use crate::background::indexes::IndexBuilder;
 use crate::background::{
@@ -56,17 +55,17 @@ impl Gateway {
         let admission = Admission::new(options.limits);
         let meters = Meters::new();
         let attempts = Arc::new(CoordinatedAttempts::default());
-        let latencies = Arc::new(RecentLatencies::default());
+        let latencies = RecentLatencies::default();
         let schemas = Arc::new(Schemas::new(node.memory_limit()));
 
         let lifecycle = Arc::new(Lifecycle::new(node.clone()));
         let router = Arc::new(Router::new(node.clone(), eventual_store.clone()));
-        let health = Arc::new(NodeHealth {
+        let health = NodeHealth {
             node: node.clone(),
             eventual_store: eventual_store.clone(),
             lifecycle: lifecycle.clone(),
             router: router.clone(),
-        });
+        };
         let causality = Arc::new(Causality::new(
             node.clone(),
             eventual_store.clone(),
@@ -138,16 +137,6 @@ impl Gateway {
         });
         let secrets = Arc::new(Secrets::new(node.clone(), schemas.clone(), keyring.clone()));
         let authorizer = Arc::new(Authorizer::new(node.clone()));
-        let admin = Arc::new(Admin {
-            node: node.clone(),
-            eventual_store: eventual_store.clone(),
-            schemas: schemas.clone(),
-            keyring: keyring.clone(),
-            latencies: latencies.clone(),
-            health: health.clone(),
-            router: router.clone(),
-            authorizer: authorizer.clone(),
-        });
         let index_builder =
             Arc::new(IndexBuilder::new(node.clone(), strong.clone(), operations.clone()));
         let evictor = Arc::new(Evictor::new(node.clone(), cache_scanner.clone(), strong.clone()));
@@ -182,7 +171,6 @@ impl Gateway {
             operations,
             secrets,
             authorizer,
-            admin,
             index_builder,
             watches,
             _evictor: evictor,

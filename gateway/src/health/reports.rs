@@ -41,7 +41,7 @@ pub fn node_statuses(
             status.etcd = etcd_settings::endpoint_of(catalog.wire(), node.id).to_owned();
         }
         if node.draining && !status.reachable {
-            let ranges = ranges_on_node(&catalog, node.id).len();
+            let ranges = ranges_on_node(catalog, node.id).len();
             status.ranges = u32::try_from(ranges).unwrap_or(u32::MAX);
         }
         status

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::request::context::Context;
 
 /// Converts a duration to microseconds, the unit of receipts.
-pub(crate) fn as_micros(time: Duration) -> u64 {
+pub fn as_micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
@@ -117,7 +117,7 @@ pub fn merge(mut merged: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
 }
 
 /// Builds the receipt for a call served from this node's catalog at the given epoch.
-pub(crate) fn admin_receipt(node: &RaftNode, catalog_epoch: u64) -> v1::AdminReceipt {
+pub fn admin_receipt(node: &RaftNode, catalog_epoch: u64) -> v1::AdminReceipt {
     let age = node.catalog_age();
     v1::AdminReceipt {
         node: node.node_id().0,

@@ -11,6 +11,7 @@ use quorate_cluster::environment::SimulatedClock;
 use quorate_cluster::transport::{SimulatedNetwork, StrangerLink};
 use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_server::admin::Administer;
 use quorate_storage::disk::SimDisk;
 use quorate_types::{RangeId, chain, invariant};
 use tokio::sync::watch;
@@ -253,7 +254,7 @@ impl Cluster {
         let name = request.name.clone();
         let gateway = self.process(0).ok_or("node 1 is not running")?.gateway;
         let deadline = Instant::now() + READY_TIMEOUT;
-        let created = gateway.boxed().create_keyspace(request, deadline).await;
+        let created = gateway.admin().boxed().create_keyspace(request, deadline).await;
         let created = created.map_err(|error| chain(&error))?;
         self.await_keyspace(&name).await?;
         Ok(created)

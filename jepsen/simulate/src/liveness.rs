@@ -8,6 +8,7 @@ use futures::future::join_all;
 use quorate_cluster::transport::FaultRates;
 use quorate_jepsen::liveness::{ClusterState, Obligation, Service};
 use quorate_proto::v1::{self, Copies, pipeline_request::Request};
+use quorate_server::admin::Administer;
 use quorate_types::batches::Batch;
 use quorate_types::{Mode, Reason};
 use tokio::time::{Instant, sleep};

@@ -18,6 +18,7 @@ use quorate_gateway::request::deadline;
 use quorate_gateway::request::handler::Handler;
 use quorate_gateway::{WatchService, status_of};
 use quorate_proto::v1::watch_server::WatchServer;
+use quorate_server::admin::Administer;
 use quorate_workloads::Random;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -166,8 +167,8 @@ impl LoadBalancer {
             ($method:ident) => {{
                 let mut process = self.world.process(at).ok_or_else(connection_reset)?;
                 let gateway = process.gateway.clone();
-                let served =
-                    process.run_while_alive(gateway.boxed().$method(decode(&frame), deadline));
+                let served = process
+                    .run_while_alive(gateway.admin().boxed().$method(decode(&frame), deadline));
                 let served = served.await.ok_or_else(connection_reset)?.map_err(Status::from);
                 Ok(encode(&served.inspect_err(|it| self.world.check_status(at, now, None, it))?))
             }};

@@ -22,6 +22,7 @@ use quorate_proto::internal::{Command, Envelope, command, envelope::Body, eventu
 use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::Departure;
+use quorate_server::admin::Administer;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::{FaultError, Operation};
 use quorate_types::{RangeId, Reason};
@@ -135,7 +136,7 @@ impl Cluster {
             to: node_id(to).0,
         };
         let (gateway, deadline) = (self.any_process().unwrap().gateway, Instant::now() + TIMEOUT);
-        while let Err(error) = gateway.boxed().move_range(&request, deadline).await {
+        while let Err(error) = gateway.admin().boxed().move_range(&request, deadline).await {
             assert!(Instant::now() < deadline, "{error}");
             sleep(Duration::from_millis(10)).await;
         }
@@ -535,7 +536,7 @@ fn quota_applies_to_the_first_write_of_a_new_leader() {
     script(plan(3, Workload::Registers), async |world| {
         let gateway = world.process(0).unwrap().gateway;
         let request = Workload::Quota.create_request(&world.plan);
-        gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
+        gateway.admin().boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
         let mut put = put_request(Workload::Quota.keyspace(), 0, 0, Level::Linearizable);
         put.value = vec![b'1'; 2_000].into();
         let failure = world.serve(0, TIMEOUT, Request::Put(put)).await.unwrap_err();

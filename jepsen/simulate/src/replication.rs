@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_cluster::placement::all_ranges;
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 use quorate_types::limits::REPLICATION_DEFAULT;
 use tokio::time::{Instant, sleep};
 
@@ -99,7 +100,7 @@ impl World {
             geography,
             ..v1::AlterKeyspaceRequest::default()
         };
-        let send = |deadline| process.gateway.boxed().alter_keyspace(request, deadline);
+        let send = |deadline| process.gateway.admin().boxed().alter_keyspace(request, deadline);
         let altered = self.administer(&process, send).await;
         let status = altered.err().unwrap_or_else(|| "accepted".to_owned());
         self.trace.line(|| format!("replication {replication} for keyspace {name}: {status}"));
@@ -159,7 +160,7 @@ impl World {
         if catalog.node(node_id(lost)).is_none() {
             return Ok(());
         }
-        let gateway = process.gateway.boxed();
+        let gateway = process.gateway.admin().boxed();
         for node in catalog
             .nodes()
             .iter()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 
 use quorate_types::{NodeId, RangeId};
 use quorate_workloads::watch::watched_key;
@@ -47,7 +48,7 @@ impl World {
             from: holders[(from % holders.len() as u64) as usize].0,
             to: free[(to % free.len() as u64) as usize].0,
         };
-        let send = |deadline| process.gateway.boxed().move_range(&request, deadline);
+        let send = |deadline| process.gateway.admin().boxed().move_range(&request, deadline);
         let status = self.administer(&process, send).await.map(|it| it.step);
         let v1::MoveRangeRequest { range, from, to } = request;
         self.trace.line(|| format!("move range {range} from node {from} to node {to}: {status:?}"));
@@ -104,7 +105,7 @@ impl World {
             keyspace: keyspace.name.clone(),
             key: starts[boundary as usize + 1].slice(KEYSPACE_BYTES..),
         };
-        let send = |deadline| process.gateway.boxed().merge_range(&request, deadline);
+        let send = |deadline| process.gateway.admin().boxed().merge_range(&request, deadline);
         let status = self.administer(&process, send).await.map(|it| it.step);
         let v1::MergeRangeRequest { keyspace, key } = request;
         self.trace.line(|| format!("merge keyspace {keyspace} at {key:?}: {status:?}"));
@@ -131,7 +132,7 @@ impl World {
             return;
         }
         let request = v1::SplitRangeRequest { keyspace: keyspace.to_owned(), key: key.clone() };
-        let send = |deadline| process.gateway.boxed().split_range(&request, deadline);
+        let send = |deadline| process.gateway.admin().boxed().split_range(&request, deadline);
         let status = self.administer(&process, send).await.map(|it| it.step);
         self.trace.line(|| format!("split keyspace {keyspace} at {key:?}: {status:?}"));
     }
@@ -148,7 +149,7 @@ impl World {
             return;
         };
         let request = v1::DrainNodeRequest { node: node_id(at).0, cancel: !begin };
-        let send = |deadline| process.gateway.boxed().drain_node(&request, deadline);
+        let send = |deadline| process.gateway.admin().boxed().drain_node(&request, deadline);
         // The request is rejected if no other node can take over.
         let _ = self.administer(&process, send).await;
     }

@@ -16,9 +16,9 @@ use quorate_proto::v1::{self, backup_server::Backup};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::replica::{backup_locally, backup_on_any_replica};
-use crate::admin::deadline_of;
 use crate::backup::restore::{begin_restore, end_restore, load_rows, restore_users};
 use crate::backup::save::{read_rows, settle_range, survey};
+use crate::deadline::deadline_of;
 
 /// One node's implementation of the `Backup` service. The auth middleware has already checked permissions.
 pub(crate) struct BackupService(pub(crate) Gateway);

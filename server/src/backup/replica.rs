@@ -13,7 +13,8 @@ use quorate_gateway::request::request_ids::command_without_id;
 use quorate_gateway::routing::attempt::{Policy, Prefer};
 use quorate_gateway::routing::leader::AttemptError;
 use quorate_proto::internal::{
-    BackupAnswer, BackupCall, backup_answer::Answer, backup_call::Call, command::Operation,
+    BackupAnswer, BackupCall, VersionLeases, backup_answer::Answer, backup_call::Call,
+    command::Operation,
 };
 use quorate_proto::saved::saved_values;
 use quorate_proto::v1;
@@ -107,6 +108,22 @@ pub(crate) async fn backup_locally(
     BackupAnswer { answer: response }
 }
 
+/// Looks up the leases of versions, by encoded key, on a replica of their range.
+async fn leases_on_replica(
+    group: &Group,
+    versions: &[v1::LinkVersion],
+    deadline: Instant,
+) -> Result<VersionLeases, AttemptError> {
+    group.read_barrier(deadline).await?;
+    let lease =
+        |it: &v1::LinkVersion| group.lease_at(&it.key, Revision(it.revision)).map_or(0, |id| id.0);
+    let ids = versions.iter().map(lease).collect();
+    if group.has_ended() {
+        return Err(AttemptError::Redirect { hint: None });
+    }
+    Ok(VersionLeases { ids })
+}
+
 async fn backup_step(
     gateway: &Gateway,
     range: RangeId,
@@ -142,7 +159,7 @@ async fn backup_step(
         }
         (Some(Call::Leases(asked)), Some(group)) => {
             let until = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
-            let leases = crate::links::leases_on_replica(&group, &asked.versions, until);
+            let leases = leases_on_replica(&group, &asked.versions, until);
             leases.await.map(Answer::Leases)
         }
         (Some(Call::Read(_) | Call::Load(_) | Call::Settle(_) | Call::Leases(_)) | None, _) => {

@@ -7,12 +7,13 @@ use axum::{Json, Router};
 use quorate_gateway::Gateway;
 use quorate_gateway::access::Principal;
 use quorate_gateway::access::rules::Rule;
-use quorate_gateway::admin::as_json::{advice_as_json, status_as_json};
 use quorate_proto::v1;
 use serde_json::{Value, json};
 
 use super::request::error_response;
 use super::{configuration, flags, keys, ranges};
+use crate::admin::Administer;
+use crate::admin::as_json::{advice_as_json, status_as_json};
 
 /// The paths of the endpoints, and their access rules.
 pub(crate) const PAGES: [(&str, Rule); 12] = [
@@ -52,7 +53,7 @@ pub(super) fn router(gateway: Gateway) -> Router {
 /// Returns the nodes, their problems, and the levels that can be served.
 async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value> {
     let principal = Principal::from_extensions(request.extensions());
-    let overview = gateway.boxed().overview(&principal).await;
+    let overview = gateway.admin().overview(&principal).await;
     Json(json!({
         "status": status_as_json(&overview.status),
         "served": overview.availability.as_json(),
@@ -64,7 +65,7 @@ async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value
 async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response {
     let principal = Principal::from_extensions(request.extensions());
     let all = v1::ListKeyspacesRequest::default();
-    let listed = match gateway.boxed().visible_keyspaces(&principal, &all).await {
+    let listed = match gateway.admin().visible_keyspaces(&principal, &all).await {
         Ok(listed) => listed,
         Err(refused) => return error_response(&refused.into()),
     };

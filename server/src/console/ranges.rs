@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::json::bytes_to_json;
 use super::request::error_response;
+use crate::admin::Administer;
 
 /// Maximum number of bytes shown of a range's start key.
 const KEY_DISPLAY_MAX_BYTES: usize = 64;
@@ -26,7 +27,7 @@ const KEY_DISPLAY_MAX_BYTES: usize = 64;
 pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> Response {
     let principal = Principal::from_extensions(request.extensions());
     let ranges_request = v1::RangesRequest { sizes: true, ..v1::RangesRequest::default() };
-    let response = match gateway.boxed().ranges(&ranges_request).await {
+    let response = match gateway.admin().ranges(&ranges_request).await {
         Ok(response) => response,
         Err(refused) => return error_response(&refused.into()),
     };

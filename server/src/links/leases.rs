@@ -13,14 +13,12 @@ use quorate_gateway::Gateway;
 use quorate_gateway::request::context::Context;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::keyspace;
-use quorate_gateway::routing::leader::AttemptError;
-use quorate_proto::internal::{VersionLeases, backup_answer::Answer, backup_call::Call};
+use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
 use quorate_proto::v1::link_step_request::{Leases, Step};
 use quorate_proto::v1::link_step_response::Lease;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_raft::Group;
 use quorate_types::limits::LEASE_TTL_MIN;
-use quorate_types::{RangeId, Reason, Revision, boxed_future};
+use quorate_types::{RangeId, Reason, boxed_future};
 use tokio::time::Instant;
 
 use super::side::{Side, Sides};
@@ -34,22 +32,6 @@ const CONCURRENCY: usize = 32;
 const REVOKES_MAX: usize = 256;
 /// The pause before a lookup is repeated after a range has ended.
 const RANGE_ENDED_PAUSE: Duration = Duration::from_millis(20);
-
-/// Looks up the leases of versions, by encoded key, on a replica of their range.
-pub(crate) async fn leases_on_replica(
-    group: &Group,
-    versions: &[v1::LinkVersion],
-    deadline: Instant,
-) -> Result<VersionLeases, AttemptError> {
-    group.read_barrier(deadline).await?;
-    let lease =
-        |it: &v1::LinkVersion| group.lease_at(&it.key, Revision(it.revision)).map_or(0, |id| id.0);
-    let ids = versions.iter().map(lease).collect();
-    if group.has_ended() {
-        return Err(AttemptError::Redirect { hint: None });
-    }
-    Ok(VersionLeases { ids })
-}
 
 /// Returns the ID of the lease of each version, or 0 if it had none.
 #[boxed_future]

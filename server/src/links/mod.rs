@@ -44,7 +44,6 @@ use tokio::time::Instant;
 
 pub(crate) use self::admin::{create_link, drop_link, list_links};
 use self::leased_copies::{clean_up, cleanups};
-pub(crate) use self::leases::leases_on_replica;
 use self::recoveries::{INCARNATION_CHANGED, StopAlarm, handle_recovery};
 use self::side::{Side, describe};
 use self::state::LinkState;

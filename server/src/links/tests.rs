@@ -7,6 +7,7 @@ use quorate_simulate::{Cluster, NodeSettings, seeded_runtime};
 use quorate_types::rng::SeededRng;
 
 use super::*;
+use crate::admin::Administer;
 
 mod outdated;
 
@@ -33,7 +34,7 @@ async fn create(gateway: &Gateway, name: &str, mode: &str, conflict: &str) {
         }),
         ..v1::CreateKeyspaceRequest::default()
     };
-    let created = gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT);
+    let created = gateway.admin().create_keyspace(request, Instant::now() + TIMEOUT);
     created.await.unwrap();
 }
 
@@ -157,7 +158,7 @@ impl LinkedClusters {
 
     /// Splits the keyspace at a key, and merges it again.
     async fn split_and_merge(&self, side: usize, key: &'static str) {
-        let (gateway, deadline) = (self.gateway(side).boxed(), Instant::now() + TIMEOUT);
+        let (gateway, deadline) = (self.gateway(side).admin(), Instant::now() + TIMEOUT);
         let split = v1::SplitRangeRequest { keyspace: KEYSPACE.to_owned(), key: key.into() };
         while !gateway.split_range(&split, deadline).await.unwrap().done {
             assert!(Instant::now() < deadline, "the split did not finish");

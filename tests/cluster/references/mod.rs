@@ -7,7 +7,7 @@ mod cli;
 mod errors;
 mod grpc;
 
-use quorate_gateway::monitoring::METRICS;
+use quorate_server::monitoring::METRICS;
 use quorate_types::planted::NAMED;
 
 const REGENERATE: &str = "UPDATE_GOLDEN=1 cargo test --workspace --test cluster references::";

@@ -9,7 +9,7 @@ use crate::repository::{report, rust_files};
 use crate::tokens::{Token, group_length, starts_with, tokenize};
 
 /// The top-level modules of each crate, lowest first. Modules not listed are unconstrained.
-const LAYERS: [(&str, &[&str]); 4] = [
+const LAYERS: [(&str, &[&str]); 5] = [
     ("raft", &["machine", "consensus", "group", "node"]),
     ("cluster", &["catalog", "transport"]),
     (
@@ -36,7 +36,6 @@ const LAYERS: [(&str, &[&str]); 4] = [
     (
         "gateway",
         &[
-            "monitoring",
             "request",
             "planted_bugs",
             "metrics",
@@ -57,10 +56,32 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "operations",
             "secrets",
             "access",
-            "admin",
             "background",
             "watch",
             "gateway",
+            "server",
+        ],
+    ),
+    (
+        "server",
+        &[
+            "address",
+            "http_client",
+            "dev_network",
+            "deadline",
+            "monitoring",
+            "backup",
+            "links",
+            "secret_rewrite",
+            "admin",
+            "grpc",
+            "rollouts",
+            "console",
+            "api",
+            "allowlist",
+            "page_rules",
+            "http",
+            "start",
             "server",
         ],
     ),

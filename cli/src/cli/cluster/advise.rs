@@ -1,8 +1,8 @@
 //! `quorate advise`: recommends adding or removing nodes and other maintenance, with the commands to run.
 
 use clap::Args;
-use quorate_gateway::advice_as_json;
 use quorate_proto::v1;
+use quorate_server::admin::as_json::advice_as_json;
 
 use crate::cli::error::CliError;
 use crate::cli::global::Session;

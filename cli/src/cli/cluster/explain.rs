@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::level_from_wire;
-use quorate_gateway::explain_as_json;
 use quorate_proto::v1;
+use quorate_server::admin::as_json::explain_as_json;
 
 use super::ranges::percent;
 use crate::cli::error::CliError;

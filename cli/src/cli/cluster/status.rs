@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 
 use clap::Args;
-use quorate_gateway::{is_scaled_down, status_as_json};
 use quorate_proto::v1;
+use quorate_server::admin::as_json::status_as_json;
+use quorate_server::admin::is_scaled_down;
 
 use super::ranges::hot_key_text;
 use super::upgrade;

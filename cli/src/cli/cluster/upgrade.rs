@@ -1,8 +1,8 @@
 //! `quorate upgrade`: shows whether a rolling upgrade can still be rolled back, and finishes it.
 
 use clap::Subcommand;
-use quorate_gateway::is_scaled_down;
 use quorate_proto::v1;
+use quorate_server::admin::is_scaled_down;
 use serde_json::json;
 
 use crate::cli::error::CliError;

@@ -73,7 +73,7 @@ impl Schemas {
     /// # Errors
     ///
     /// `FIELD_INVALID` for an invalid or too expensive schema; `TIMED_OUT`.
-    pub(crate) async fn check_new(
+    pub async fn check_new(
         &self,
         options: &KeyspaceOptions,
         previous: Option<&KeyspaceOptions>,

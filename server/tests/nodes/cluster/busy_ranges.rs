@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_server::admin::Administer;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 

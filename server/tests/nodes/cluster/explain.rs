@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 use quorate_simulate::node_id;
 
 use crate::cluster::world::{NODES, TestCluster, eventually, with_cluster};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_gateway::GatewayError;
 use quorate_proto::v1;
 use quorate_proto::v1::index::State;
+use quorate_server::admin::Administer;
 use quorate_types::Reason;
 use quorate_types::planted::Bug;
 use tokio::time::Instant;

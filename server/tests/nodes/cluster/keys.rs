@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, expect::State, outcome_response, pipeline_request::Request};
+use quorate_server::admin::Administer;
 use quorate_types::{Effect, Reason};
 use tonic::Code;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 

@@ -1,6 +1,7 @@
 //! Moves, splits and merges that are requested twice, or at a node with a stale catalog.
 
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 use quorate_types::NodeId;
 
 use crate::cluster::merges::merge;

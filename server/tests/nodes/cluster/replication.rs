@@ -10,6 +10,7 @@ use quorate_eventual::EventualOptions;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Redundancy, seed_thread};
+use quorate_server::admin::Administer;
 use quorate_simulate::{NodeOptions, NodeSettings, Process, node_id, node_index};
 use quorate_storage::disk::SimDisk;
 use tokio::time::{Instant, sleep};
@@ -83,7 +84,7 @@ impl Cluster {
     async fn set_replication(&self, keyspace: &str, replication: u32) {
         let request = alter_keyspace(keyspace, replicated(replication));
         let gateway = self.any().gateway;
-        let altered = gateway.boxed().alter_keyspace(request, deadline());
+        let altered = gateway.admin().alter_keyspace(request, deadline());
         altered.await.unwrap();
     }
 
@@ -212,7 +213,7 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
                 && !cluster
                     .any()
                     .gateway
-                    .boxed()
+                    .admin()
                     .split_range(&split, deadline())
                     .await
                     .unwrap()
@@ -260,7 +261,7 @@ fn lost_node_is_removed_without_a_spare() {
         cluster.stop(0);
         let (gateway, until) = (cluster.any().gateway, deadline());
         let remove = async |node, force| {
-            gateway.boxed().remove_node(&v1::RemoveNodeRequest { node, force }, deadline()).await
+            gateway.admin().remove_node(&v1::RemoveNodeRequest { node, force }, deadline()).await
         };
         assert!(remove(1, false).await.is_err() && remove(2, true).await.is_err());
         while let Err(error) = remove(1, true).await {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use quorate_cluster::catalog::next_epoch;
-use quorate_gateway::{GatewayError, Limits, is_scaled_down, recorder};
+use quorate_gateway::{GatewayError, Limits, recorder};
 use quorate_proto::v1;
 use quorate_raft::ReplaceError;
+use quorate_server::admin::{Administer, is_scaled_down};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
@@ -16,9 +17,7 @@ use crate::requests::in_mode;
 const SETTLE: Duration = Duration::from_secs(5);
 
 async fn start(seed: u64, nodes: usize) -> TestCluster {
-    let world = TestCluster::with_nodes(seed, Limits::default(), nodes).await;
-    world.await_current_version().await;
-    world
+    TestCluster::with_nodes(seed, Limits::default(), nodes).await
 }
 
 async fn request_drain(

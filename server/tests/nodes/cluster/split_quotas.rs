@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_proto::v1;
+use quorate_server::admin::Administer;
 use quorate_types::Reason;
 use tokio::time::sleep;
 

@@ -10,6 +10,7 @@ use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::outcome_response::State;
 use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, pipeline_response::Response};
+use quorate_server::admin::Administer;
 use quorate_simulate::EPOCH;
 use quorate_types::planted::Bug;
 use quorate_types::{ClientId, RangeId, RequestHandle, RequestId};

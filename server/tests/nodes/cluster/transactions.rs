@@ -9,6 +9,7 @@ use quorate_gateway::GatewayError;
 use quorate_proto::v1;
 use quorate_proto::v1::expect::State;
 use quorate_seeds::{any_seed_finds, fails_with};
+use quorate_server::admin::Administer;
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;

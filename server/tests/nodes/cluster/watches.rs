@@ -7,6 +7,7 @@ use quorate_gateway::{Limits, WATCHES_PER_CONNECTION_MAX, WatchService};
 use quorate_proto::v1;
 use quorate_proto::v1::watch_event::Kind;
 use quorate_proto::v1::watch_server::Watch;
+use quorate_server::admin::Administer;
 use quorate_types::Reason;
 use quorate_types::planted::Bug;
 use tonic_types::StatusExt;

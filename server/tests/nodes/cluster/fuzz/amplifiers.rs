@@ -3,6 +3,7 @@
 
 use quorate_documents::{Form, Readings, line, parse, write};
 use quorate_gateway::GatewayError;
+use quorate_server::admin::Administer;
 use quorate_types::Reason;
 use quorate_types::rng::SeededRng;
 use serde_json::{Map, Value, json};

@@ -9,30 +9,30 @@ use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_gateway::access::Principal;
+use quorate_gateway::admin_receipt;
+use quorate_gateway::health::reports::{META_NAME, Reports, node_reports, node_statuses};
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::any_keyspace;
 use quorate_proto::internal::{ReplicaReport, StatusRequest};
 use quorate_proto::v1;
 use quorate_types::{NodeId, Partitioning, RangeId};
 
-use crate::access::Principal;
 use crate::admin::Admin;
-use crate::health::reports::{META_NAME, Reports, node_reports, node_statuses};
-use crate::request::errors::GatewayError;
-use crate::request::key::any_keyspace;
-use crate::request::receipt::admin_receipt;
 
 /// Maximum number of hot keys in one response.
 const HOT_KEYS_MAX: usize = 5;
 
-impl Admin {
+impl Admin<'_> {
     /// Returns this node's view of all nodes, without hot keys.
-    pub async fn status(&self) -> v1::StatusResponse {
+    pub async fn status(self) -> v1::StatusResponse {
         let mut status = self.status_with_keys().await;
         status.hot_keys.clear();
         status
     }
 
     /// Returns the status with the hot keys that the caller may read.
-    pub(crate) async fn status_for(&self, principal: &Principal) -> v1::StatusResponse {
+    pub(crate) async fn status_for(self, principal: &Principal) -> v1::StatusResponse {
         let mut status = self.status_with_keys().await;
         status.hot_keys.retain(|hot| {
             let need = Requirement::Keys(
@@ -40,7 +40,7 @@ impl Admin {
                 Keys::One(hot.key.clone()),
                 Permission::Read,
             );
-            self.authorizer.authorize_one(principal, &need).is_ok()
+            self.authorizer().authorize_one(principal, &need).is_ok()
         });
         status.hot_keys.truncate(HOT_KEYS_MAX);
         status
@@ -48,16 +48,16 @@ impl Admin {
 
     /// Returns the status with all hot keys. The caller must remove those that the user may not read.
     async fn status_with_keys(&self) -> v1::StatusResponse {
-        let catalog = self.node.catalog();
-        let reports = node_reports(&self.node).await;
+        let catalog = self.node().catalog();
+        let reports = node_reports(self.node()).await;
         let hot_keys = hot_keys(&reports);
         v1::StatusResponse {
-            nodes: node_statuses(&self.node, &catalog, reports),
-            cluster: self.node.cluster().to_owned(),
+            nodes: node_statuses(self.node(), &catalog, reports),
+            cluster: self.node().cluster().to_owned(),
             catalog_epoch: catalog.epoch(),
-            answered_by: self.node.node_id().0,
+            answered_by: self.node().node_id().0,
             cluster_version: catalog.cluster_version().0,
-            receipt: Some(admin_receipt(&self.node, catalog.epoch())),
+            receipt: Some(admin_receipt(self.node(), catalog.epoch())),
             hot_keys,
         }
     }
@@ -65,14 +65,14 @@ impl Admin {
     /// Returns the hot key of an explained range. Asks all reachable holders, since any of them may be the
     /// leader. The key itself is included only if it equals the key that was asked about.
     pub(crate) async fn explained_hot_key(
-        &self,
+        self,
         key: &[u8],
         response: &v1::ExplainResponse,
     ) -> Option<v1::HotKey> {
         let reachable = response.holders.iter().filter(|holder| holder.reachable);
         let reachable: Vec<NodeId> = reachable.map(|holder| NodeId(holder.node)).collect();
         let queries = reachable.into_iter();
-        let queries = queries.map(|node| async move { self.node.hot_keys_of(node).await });
+        let queries = queries.map(|node| async move { self.node().hot_keys_of(node).await });
         let reported = futures::future::join_all(queries).await;
         let mut reported = reported.into_iter().flatten();
         let mut hot = reported.find(|hot| hot.range == response.range)?;
@@ -88,10 +88,10 @@ impl Admin {
     ///
     /// `KEYSPACE_NOT_FOUND`.
     pub async fn ranges(
-        &self,
+        self,
         request: &v1::RangesRequest,
     ) -> Result<v1::RangesResponse, GatewayError> {
-        let catalog = self.node.catalog();
+        let catalog = self.node().catalog();
         let all = request.keyspace.is_empty();
         if !all {
             any_keyspace(&catalog, &request.keyspace)?;
@@ -102,7 +102,7 @@ impl Admin {
             sizes: request.sizes,
             ..StatusRequest::default()
         };
-        let reports = self.node.reports(&selected).await;
+        let reports = self.node().reports(&selected).await;
         let hot_keys = hot_keys(&reports).into_iter();
         let mut hot_keys: HashMap<u64, v1::HotKey> = hot_keys.map(|hot| (hot.range, hot)).collect();
         let mut by_range = by_range(reports);
@@ -130,7 +130,7 @@ impl Admin {
 
     /// Returns each node's share of the ring and the number of replicas that it holds.
     pub fn ring(&self) -> v1::RingResponse {
-        let catalog = self.node.catalog();
+        let catalog = self.node().catalog();
         let mut replicas: HashMap<NodeId, u32> = HashMap::new();
         for range in catalog.keyspaces().iter().flat_map(|keyspace| &keyspace.ranges) {
             for node in &range.replicas {

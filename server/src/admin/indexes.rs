@@ -4,29 +4,29 @@
 
 use quorate_cluster::catalog::{CatalogView, next_epoch};
 use quorate_cluster::indexes::{IndexView, State, add_index, check_index, without_index};
+use quorate_gateway::health::reports::{index_reports, with_progress};
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::{any_keyspace, check_open};
+use quorate_gateway::request::secret_marks::check_secrets;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::health::reports::{index_reports, with_progress};
-use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, check_open};
-use crate::request::secret_marks::check_secrets;
 
-impl Admin {
+impl Admin<'_> {
     /// Starts building an index, unless the same index already exists.
     ///
     /// # Errors
     ///
     /// `ALREADY_EXISTS` if a different index has this name, or an invalid field. See also [`GatewayError`].
     pub async fn create_index(
-        &self,
+        self,
         request: v1::CreateIndexRequest,
         deadline: Instant,
     ) -> Result<v1::CreateIndexResponse, GatewayError> {
         let (name, requested) = (&request.keyspace, request.index.unwrap_or_default());
-        self.router.learn_keyspace(name).await;
-        let catalog = self.node.catalog();
+        self.router().learn_keyspace(name).await;
+        let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, name)?;
         check_open(keyspace)?;
         check_index(&requested, &keyspace.options)?;
@@ -37,7 +37,7 @@ impl Admin {
                 .is_ok_and(|it| it.descriptor.state() != State::Failed)
         };
         let confirmed =
-            if exists(&catalog) { self.node.confirmed_catalog(deadline).await } else { None };
+            if exists(&catalog) { self.node().confirmed_catalog(deadline).await } else { None };
         let catalog = match confirmed.filter(|it| exists(it)) {
             Some(confirmed) => confirmed,
             None => {
@@ -70,17 +70,17 @@ impl Admin {
     ///
     /// `INDEX_NOT_FOUND`. See also [`GatewayError`].
     pub async fn drop_index(
-        &self,
+        self,
         request: v1::DropIndexRequest,
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError> {
-        let catalog = self.router.newest_or_local_catalog(deadline).await;
+        let catalog = self.router().newest_or_local_catalog(deadline).await;
         let id = index(&catalog, &request.keyspace, &request.name)?.engine_index.id;
         let changed =
             self.change_catalog(deadline, &request.keyspace, |base| Ok(without_index(base, id)));
         let epoch = changed.await?.epoch();
         // Otherwise the index could still make another node refuse the client's next write.
-        self.node.await_catalog_everywhere(epoch, deadline).await;
+        self.node().await_catalog_everywhere(epoch, deadline).await;
         Ok(v1::DropIndexResponse {})
     }
 
@@ -90,14 +90,14 @@ impl Admin {
     ///
     /// `KEYSPACE_NOT_FOUND`.
     pub async fn list_indexes(
-        &self,
+        self,
         request: v1::ListIndexesRequest,
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError> {
-        let catalog = self.router.newest_or_local_catalog(deadline).await;
+        let catalog = self.router().newest_or_local_catalog(deadline).await;
         let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
         let reports = if all.iter().any(IndexView::is_unfinished) {
-            index_reports(&self.node).await
+            index_reports(self.node()).await
         } else {
             Vec::new()
         };

@@ -9,14 +9,22 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Json, Router};
+use metrics_exporter_prometheus::{BuildError, PrometheusHandle};
 
-pub(crate) use described::describe_all;
+use described::describe_all;
 pub use described::{Kind, METRICS};
 
 /// The URL path of the Prometheus alerting rules file.
 pub const RULES_PATH: &str = "/rules";
 /// The URL path of the dashboard, in Grafana's import format.
 pub const DASHBOARD_PATH: &str = "/dashboards";
+
+/// Like [`quorate_gateway::install_recorder`], and gives each metric its description.
+pub(crate) fn install_recorder() -> Result<PrometheusHandle, BuildError> {
+    let handle = quorate_gateway::install_recorder()?;
+    describe_all();
+    Ok(handle)
+}
 
 /// Returns the routes for the alerting rules and the dashboard.
 pub fn router() -> Router {

@@ -3,17 +3,17 @@
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::splits::with_split;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::any_keyspace;
+use quorate_gateway::request::validate;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_types::Mode;
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::request::errors::GatewayError;
-use crate::request::key::any_keyspace;
-use crate::request::validate;
 
-impl Admin {
+impl Admin<'_> {
     /// Starts splitting the range that contains a key, which becomes the first key of the right half. Reports
     /// progress if the split has already started, and reports it as done if a range starts at the key.
     ///
@@ -21,18 +21,18 @@ impl Admin {
     ///
     /// `FIELD_INVALID`, with the reason why the range cannot be split there.
     pub async fn split_range(
-        &self,
+        self,
         request: &v1::SplitRangeRequest,
         deadline: Instant,
     ) -> Result<v1::SplitRangeResponse, GatewayError> {
-        let catalog = self.router.newest_or_local_catalog(deadline).await;
+        let catalog = self.router().newest_or_local_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let (range, split_key) = keyspace.route(&request.key);
         if let Some(halves) = halves(keyspace, &split_key) {
             return Ok(split_progress(keyspace, halves));
         }
-        let has_space = self.node.check_space_for_split(range.id).await;
+        let has_space = self.node().check_space_for_split(range.id).await;
         has_space.map_err(|problem| GatewayError::field("key", problem))?;
         let change = |base: &wire::Catalog| with_split(base, range.id, &split_key);
         let progress = |view: &CatalogView| {

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use quorate_cluster::catalog::CatalogView;
+use quorate_gateway::health::range_state::{Health, LevelQuery, RangeState, all_levels};
+use quorate_gateway::request::consistency::explicit_level;
 use quorate_types::{Mode, NodeId, RangeId};
 use serde_json::{Value, json};
 
 use crate::admin::Admin;
-use crate::health::range_state::{Health, LevelQuery, RangeState, all_levels};
-use crate::request::consistency::explicit_level;
 
 /// The availability of one level across all ranges whose keyspaces support it.
 #[derive(Debug, Default)]
@@ -158,15 +158,15 @@ impl ClusterAvailability {
     }
 }
 
-impl Admin {
+impl Admin<'_> {
     /// Evaluates the availability of the catalog and of the keyspaces that `is_visible` accepts.
     pub(crate) fn availability(&self, is_visible: impl Fn(&str) -> bool) -> ClusterAvailability {
-        let catalog = self.node.catalog();
+        let catalog = self.node().catalog();
         let mut classes: HashMap<RangeClass, (usize, RangeState)> = HashMap::new();
         let mut ranges = 0;
         for keyspace in catalog.keyspaces().iter().filter(|one| is_visible(&one.name)) {
             for range in &keyspace.ranges {
-                let state = self.health.range_state(range.id, &range.replicas);
+                let state = self.gateway.health().range_state(range.id, &range.replicas);
                 let class = RangeClass::new(keyspace.options.mode, &state);
                 classes.entry(class).or_insert((0, state)).0 += 1;
                 ranges += 1;
@@ -189,7 +189,7 @@ impl Admin {
 
     /// Evaluates whether the catalog (keyspaces, nodes, users and range placement) can be changed.
     fn catalog_availability(&self, catalog: &CatalogView, nodes: &[NodeId]) -> LevelAvailability {
-        let state = self.health.range_state(RangeId::META, &catalog.meta_voters());
+        let state = self.gateway.health().range_state(RangeId::META, &catalog.meta_voters());
         let mut summary = LevelAvailability {
             operation: "change",
             level: "linearizable".to_owned(),

@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::staleness::{ReplicaMeasurements, visible_after};
+use quorate_gateway::as_micros;
+use quorate_gateway::health::range_state::{LevelQuery, RangeState, STALENESS_BOUND, all_levels};
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::any_keyspace;
 use quorate_proto::v1;
 use quorate_types::{Mode, per_mille};
 
 use crate::admin::Admin;
-use crate::health::range_state::{LevelQuery, RangeState, STALENESS_BOUND, all_levels};
-use crate::request::errors::GatewayError;
-use crate::request::key::any_keyspace;
-use crate::request::receipt::as_micros;
-use crate::state::recent_latencies::RequestKind;
 
-impl Admin {
+impl Admin<'_> {
     /// Returns the current outlook of each level for a key, or for the least available range of a keyspace.
     ///
     /// # Errors
@@ -27,7 +26,7 @@ impl Admin {
         &self,
         request: &v1::ExplainRequest,
     ) -> Result<v1::ExplainResponse, GatewayError> {
-        let catalog = self.node.catalog();
+        let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         let ranges: Vec<&RangeView> = match &request.key {
             Some(key) => vec![keyspace.route(key).0],
@@ -44,7 +43,7 @@ impl Admin {
     }
 
     fn explain_range(&self, keyspace: &KeyspaceView, range: &RangeView) -> v1::ExplainResponse {
-        let state = self.health.range_state(range.id, &range.replicas);
+        let state = self.gateway.health().range_state(range.id, &range.replicas);
         let mode = keyspace.options.mode;
         let levels = all_levels().into_iter().filter(|query| query.is_served_by(mode));
         let mut levels: Vec<_> = levels.map(|query| self.level_outlook(&query, &state)).collect();
@@ -52,7 +51,7 @@ impl Admin {
         levels.sort_by_key(|level| level.operation == "put");
         let holders = state.holders.iter().map(|holder| self.holder_outlook(holder, &state));
         v1::ExplainResponse {
-            answered_by: self.node.node_id().0,
+            answered_by: self.node().node_id().0,
             mode: mode.to_string(),
             range: range.id.0,
             holders: holders.collect(),
@@ -65,7 +64,7 @@ impl Admin {
 
     /// Returns the outlook of the region-local levels, if the range has primaries in this node's region.
     fn local_levels(&self, mode: Mode, state: &RangeState) -> Vec<v1::LevelOutlook> {
-        let distances = self.node.distances();
+        let distances = self.node().distances();
         let mut regional = state.clone();
         regional.holders.retain(|holder| distances.round_trip_to(holder.node).is_zero());
         if !distances.has_regions() || mode == Mode::Strong || regional.primaries() == 0 {
@@ -93,8 +92,8 @@ impl Admin {
         let micros = |latencies: &[Duration], p| per_mille(latencies.to_vec(), p).map(as_micros);
         v1::HolderOutlook {
             node: holder.node.0,
-            region: self.node.catalog().region_of(holder.node).to_owned(),
-            distance_us: as_micros(self.node.distances().round_trip_to(holder.node)),
+            region: self.node().catalog().region_of(holder.node).to_owned(),
+            distance_us: as_micros(self.node().distances().round_trip_to(holder.node)),
             primary: holder.is_primary,
             reachable: holder.reachable,
             leader: state.leader == Some(holder.node),
@@ -108,7 +107,7 @@ impl Admin {
     fn level_outlook(&self, query: &LevelQuery, state: &RangeState) -> v1::LevelOutlook {
         let availability = state.availability(query);
         let rung = query.rung();
-        let recent = self.latencies.recent(RequestKind::new(query.is_put, &rung));
+        let recent = self.gateway.recent_latencies(query.is_put, &rung);
         let servable = availability.problem.is_none();
         let age = match query.level {
             _ if query.is_put || !servable => None,
@@ -119,7 +118,7 @@ impl Admin {
         };
         let required = query.required_copies(state.primaries());
         let visible = (query.is_eventual() && !query.is_put && servable)
-            .then(|| visible_after(self.node.node_id(), &state.holders, required))
+            .then(|| visible_after(self.node().node_id(), &state.holders, required))
             .flatten();
         v1::LevelOutlook {
             operation: if query.is_put { "put" } else { "get" }.to_owned(),

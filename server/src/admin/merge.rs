@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::{next_aligning_move, with_merge};
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::{any_keyspace, check_open};
+use quorate_gateway::request::validate;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, encode_key};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, check_open};
-use crate::request::validate;
 
 /// Maximum time to wait for the heartbeat of a node that may have just returned.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Admin {
+impl Admin<'_> {
     /// Starts merging the two ranges that meet at a key. Reports progress if the merge has already started,
     /// and reports it as done if no range starts at the key.
     ///
@@ -27,11 +27,11 @@ impl Admin {
     ///
     /// `FIELD_INVALID`, with the reason why the ranges cannot be merged.
     pub async fn merge_range(
-        &self,
+        self,
         request: &v1::MergeRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MergeRangeResponse, GatewayError> {
-        let catalog = self.router.newest_or_local_catalog(deadline).await;
+        let catalog = self.router().newest_or_local_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         check_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
@@ -74,7 +74,7 @@ impl Admin {
         let now = Instant::now();
         let until = now + RETURN_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
         for node in needed {
-            while !self.node.peer_reachable(node) {
+            while !self.node().peer_reachable(node) {
                 if Instant::now() >= until {
                     let problem = format!(
                         "the ranges cannot be merged while node {node} is unreachable; retry when it is back"

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::keyspace;
 use quorate_proto::internal::{
     EventualRequest, RepairNow, RepairedNow, eventual_request, eventual_response::Response,
 };
@@ -9,8 +11,6 @@ use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, RangeId};
 
 use crate::admin::Admin;
-use crate::request::errors::GatewayError;
-use crate::request::key::keyspace;
 
 /// Maximum time to wait for another node to repair one range.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
@@ -21,7 +21,7 @@ pub struct Repair {
     done: usize,
 }
 
-impl Admin {
+impl Admin<'_> {
     /// Selects the ranges of the named keyspace, or of all keyspaces with an eventual store if `name` is
     /// empty.
     ///
@@ -29,7 +29,7 @@ impl Admin {
     ///
     /// `KEYSPACE_NOT_FOUND`, or `FIELD_INVALID` if the keyspace has no eventual store.
     pub fn ranges_to_repair(&self, name: &str) -> Result<Repair, GatewayError> {
-        let catalog = self.node.catalog();
+        let catalog = self.node().catalog();
         if !name.is_empty() && keyspace(&catalog, name)?.options.mode == Mode::Strong {
             let problem = "a strong keyspace has no eventual store to repair; Raft keeps its replicas in sync";
             return Err(GatewayError::field("keyspace", problem));
@@ -45,7 +45,7 @@ impl Admin {
     }
 
     /// Repairs the next range. Returns `None` when all are done.
-    pub(crate) async fn repair_next(&self, repair: &mut Repair) -> Option<v1::RepairProgress> {
+    pub(crate) async fn repair_next(self, repair: &mut Repair) -> Option<v1::RepairProgress> {
         let (range, replicas) = repair.ranges.get(repair.done)?;
         let repaired = self.repair_range(*range, replicas).await;
         repair.done += 1;
@@ -73,20 +73,20 @@ impl Admin {
         range: RangeId,
         replicas: &[NodeId],
     ) -> Result<RepairedNow, String> {
-        let local_id = self.node.node_id();
+        let local_id = self.node().node_id();
         if replicas.contains(&local_id) {
-            let repaired = self.eventual_store.repair_now(range).await;
+            let repaired = self.gateway.eventual().repair_now(range).await;
             return repaired.map_err(|error| error.to_string());
         }
         let mut reachable = replicas.iter();
-        let peer = reachable.find(|node| self.node.peer_reachable(**node));
+        let peer = reachable.find(|node| self.node().peer_reachable(**node));
         let peer = *peer.ok_or("no replica is reachable")?;
         let request = EventualRequest {
             generation: None,
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
         };
         let response = self
-            .node
+            .node()
             .call_peer(peer, range, request, REPAIR_TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;

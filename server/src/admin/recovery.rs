@@ -3,29 +3,28 @@
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
 use quorate_cluster::dead_nodes::with_rebuilds_paused;
 use quorate_cluster::recovery::with_range_recovered;
+use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::{internal as wire, v1};
 use quorate_raft::LostRange;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{RangeId, Revision, boxed_future};
+use quorate_types::{RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::request::errors::GatewayError;
 
-impl Admin {
+impl Admin<'_> {
     /// Lists the requested ranges that have no majority. With `confirm`, continues each from its best replica.
     ///
     /// # Errors
     ///
     /// `FIELD_INVALID` if a range does not exist, or the catalog has no majority.
-    #[boxed_future]
     pub async fn recover_ranges(
-        &self,
+        self,
         request: &v1::RecoverRangesRequest,
         deadline: Instant,
     ) -> Result<v1::RecoverRangesResponse, GatewayError> {
         // On the minority side of a partition, every range would look lost.
-        let view = self.node.confirmed_catalog(deadline).await.ok_or_else(|| {
+        let view = self.node().confirmed_catalog(deadline).await.ok_or_else(|| {
             let problem = "the catalog has no majority at this node; ask another node, or see `quorate salvage \
                            --help` if most nodes are lost";
             GatewayError::field("ranges", problem)
@@ -35,12 +34,12 @@ impl Admin {
                 format!("no keyspace has range {range}; list ranges with `quorate ranges`");
             return Err(GatewayError::field("ranges", problem));
         }
-        let mut lost = self.node.find_lost_ranges(&view).await;
+        let mut lost = self.node().find_lost_ranges(&view).await;
         lost.retain(|it| request.ranges.is_empty() || request.ranges.contains(&it.range.0));
         if request.confirm && lost.iter().any(|it| it.survivor.is_some()) {
             let change = |base: &wire::Catalog| {
                 // The clocks of the lost replicas may have been ahead.
-                let start = Revision(self.node.now().saturating_add(CLOCK_OFFSET_MAX).0);
+                let start = Revision(self.node().now().saturating_add(CLOCK_OFFSET_MAX).0);
                 apply_batch(base, &lost, |next, it| recover(&view, next, it, start))
             };
             let recovered = self.change_topology(deadline, "ranges", change).await?;
@@ -48,7 +47,7 @@ impl Admin {
                 ranges = lost.len(),
                 "an operator has recovered ranges without their majority"
             );
-            self.node.await_catalog_everywhere(recovered.epoch(), deadline).await;
+            self.node().await_catalog_everywhere(recovered.epoch(), deadline).await;
         }
         Ok(v1::RecoverRangesResponse { ranges: lost.iter().map(|it| to_wire(&view, it)).collect() })
     }
@@ -58,9 +57,8 @@ impl Admin {
     /// # Errors
     ///
     /// `FIELD_INVALID` before the cluster has finished its upgrade.
-    #[boxed_future]
     pub async fn pause_rebuilds(
-        &self,
+        self,
         request: v1::PauseRebuildsRequest,
         deadline: Instant,
     ) -> Result<(), GatewayError> {

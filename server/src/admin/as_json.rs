@@ -3,10 +3,9 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_gateway::request::consistency::explicit_level;
 use quorate_proto::v1;
 use serde_json::{Value, json};
-
-use crate::request::consistency::explicit_level;
 
 fn view_as_json(view: &v1::PeerView) -> Value {
     json!({

@@ -4,6 +4,7 @@
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_gateway::access::Principal;
 use quorate_proto::v1;
 use quorate_proto::v1::{HotKey, NodeStatus, StatusResponse};
 use quorate_types::limits::{REPLICATION_DEFAULT, REPLICATION_MAX};
@@ -13,7 +14,6 @@ use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
 use super::remedies::{Remedies, for_old_copies, is_almost_full};
 use super::status::is_scaled_down;
-use crate::access::Principal;
 use crate::admin::Admin;
 
 /// A node that lags by more committed entries than this is reported as not keeping up.
@@ -156,19 +156,19 @@ pub struct Overview {
     pub advice: v1::AdviseResponse,
 }
 
-impl Admin {
+impl Admin<'_> {
     /// Returns this node's view of all nodes, the availability of the keyspaces that the caller may read, and
     /// the resulting advice.
-    pub(crate) async fn overview(&self, principal: &Principal) -> Overview {
+    pub(crate) async fn overview(self, principal: &Principal) -> Overview {
         let status = self.status_for(principal).await;
         let is_visible = |keyspace: &str| {
             let need = Requirement::Any(keyspace.into(), Permission::Read);
-            self.authorizer.authorize_one(principal, &need).is_ok()
+            self.authorizer().authorize_one(principal, &need).is_ok()
         };
         let availability = self.availability(is_visible);
         let capacity = self.capacity(&status);
-        let catalog = self.node.catalog();
-        let quorum = |range| self.node.quorum(&catalog, range);
+        let catalog = self.node().catalog();
+        let quorum = |range| self.node().quorum(&catalog, range);
         // This asks for all replicas of all nodes, so a cluster that has had no accident skips it.
         let is_suspect = |node: &NodeStatus| {
             !node.trouble.is_empty()
@@ -178,11 +178,11 @@ impl Admin {
             Remedies { catalog: &catalog, nodes: &status.nodes, quorum: &quorum, lost: &[] };
         let lost;
         if cluster.has_catalog_majority() && status.nodes.iter().any(is_suspect) {
-            lost = self.node.find_lost_ranges(&catalog).await;
+            lost = self.node().find_lost_ranges(&catalog).await;
             cluster.lost = &lost;
         }
         let advice = Advice::new(&status, &availability, cluster, is_visible)
-            .to_wire(self.node.node_id(), &capacity);
+            .to_wire(self.node().node_id(), &capacity);
         Overview { status, availability, advice }
     }
 
@@ -190,8 +190,8 @@ impl Admin {
     pub(crate) fn capacity(&self, status: &StatusResponse) -> Capacity {
         let mut nodes = status.nodes.clone();
         nodes.retain(|node| !is_scaled_down(node));
-        let catalog = self.node.catalog();
-        let quorum = |range| self.node.quorum(&catalog, range);
+        let catalog = self.node().catalog();
+        let quorum = |range| self.node().quorum(&catalog, range);
         let cluster = Remedies { catalog: &catalog, nodes: &nodes, quorum: &quorum, lost: &[] };
         Capacity::new(&nodes, &Layout::new(&catalog, &status.cluster), |id| {
             cluster.can_drain(NodeId(id))

@@ -1,22 +1,22 @@
-//! The `Admin` gRPC service: a thin adapter over the gateway.
+//! The `Admin` gRPC service: a thin adapter over [`Admin`](super::Admin) and links.
 
 use std::pin::Pin;
 
 use futures::Stream;
 use quorate_gateway::Gateway;
 use quorate_gateway::access::{Principal, RequiresPermissions};
-use quorate_gateway::request::deadline;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::fields::default_keyspace;
 use quorate_proto::v1;
-use quorate_proto::v1::admin_server::Admin;
+use quorate_proto::v1::admin_server;
 use quorate_raft::{ReplaceError, ReplaceStep, UpdateError};
 use quorate_types::{Effect, NodeId};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::admin::Administer;
+use crate::deadline::deadline_of;
 use crate::links::{create_link, drop_link, link_step, list_links};
 
 /// Maximum number of progress messages of a node replacement that are buffered for the client.
@@ -43,19 +43,15 @@ impl AdminService {
     }
 }
 
-pub(crate) fn deadline_of<T>(request: &Request<T>) -> Result<Instant, GatewayError> {
-    deadline::for_call(request.metadata(), Instant::now())
-}
-
 #[tonic::async_trait]
-impl Admin for AdminService {
+impl admin_server::Admin for AdminService {
     async fn create_keyspace(
         &self,
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().create_keyspace(request.into_inner(), deadline).await?;
+        let response = self.gateway.admin().create_keyspace(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -65,7 +61,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::AlterKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().alter_keyspace(request.into_inner(), deadline).await?;
+        let response = self.gateway.admin().alter_keyspace(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -75,7 +71,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::DropKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().drop_keyspace(request.into_inner(), deadline).await?;
+        let response = self.gateway.admin().drop_keyspace(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -84,7 +80,7 @@ impl Admin for AdminService {
         request: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        let listed = self.gateway.boxed().visible_keyspaces(&principal, request.get_ref());
+        let listed = self.gateway.admin().visible_keyspaces(&principal, request.get_ref());
         let listed = listed.await?;
         Ok(Response::new(listed))
     }
@@ -96,7 +92,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().create_index(request.into_inner(), deadline);
+        let response = self.gateway.admin().create_index(request.into_inner(), deadline);
         Ok(Response::new(response.await?))
     }
 
@@ -107,7 +103,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().drop_index(request.into_inner(), deadline);
+        let response = self.gateway.admin().drop_index(request.into_inner(), deadline);
         Ok(Response::new(response.await?))
     }
 
@@ -118,7 +114,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().list_indexes(request.into_inner(), deadline);
+        let response = self.gateway.admin().list_indexes(request.into_inner(), deadline);
         Ok(Response::new(response.await?))
     }
 
@@ -163,7 +159,7 @@ impl Admin for AdminService {
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        Ok(Response::new(self.gateway.boxed().status_for(&principal).await))
+        Ok(Response::new(self.gateway.admin().status_for(&principal).await))
     }
 
     async fn advise(
@@ -171,7 +167,7 @@ impl Admin for AdminService {
         request: Request<v1::AdviseRequest>,
     ) -> Result<Response<v1::AdviseResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        Ok(Response::new(self.gateway.boxed().overview(&principal).await.advice))
+        Ok(Response::new(self.gateway.admin().overview(&principal).await.advice))
     }
 
     async fn ranges(
@@ -183,7 +179,7 @@ impl Admin for AdminService {
         self.gateway.router().learn_keyspace(name).await;
         // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
-        Ok(Response::new(self.gateway.boxed().ranges(request.get_ref()).await?))
+        Ok(Response::new(self.gateway.admin().ranges(request.get_ref()).await?))
     }
 
     async fn ring(
@@ -211,7 +207,7 @@ impl Admin for AdminService {
         request: Request<v1::MoveRangeRequest>,
     ) -> Result<Response<v1::MoveRangeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().move_range(request.get_ref(), deadline).await?;
+        let response = self.gateway.admin().move_range(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -222,7 +218,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().split_range(request.get_ref(), deadline).await?;
+        let response = self.gateway.admin().split_range(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -233,7 +229,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().merge_range(request.get_ref(), deadline).await?;
+        let response = self.gateway.admin().merge_range(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -258,7 +254,7 @@ impl Admin for AdminService {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().drain_node(request.get_ref(), deadline).await?;
+        let response = self.gateway.admin().drain_node(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -267,7 +263,7 @@ impl Admin for AdminService {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let response = self.gateway.boxed().remove_node(request.get_ref(), deadline).await?;
+        let response = self.gateway.admin().remove_node(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -297,7 +293,7 @@ impl Admin for AdminService {
         request: Request<v1::FinishUpgradeRequest>,
     ) -> Result<Response<v1::FinishUpgradeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let version = self.gateway.boxed().finish_upgrade(deadline).await?;
+        let version = self.gateway.admin().finish_upgrade(deadline).await?;
         Ok(Response::new(v1::FinishUpgradeResponse { cluster_version: version.0 }))
     }
 
@@ -313,7 +309,7 @@ impl Admin for AdminService {
         self.permit(&request)?;
         let mut response = self.gateway.admin().explain(request.get_ref())?;
         if let Some(key) = &request.get_ref().key {
-            response.hot_key = self.gateway.boxed().explained_hot_key(key, &response).await;
+            response.hot_key = self.gateway.admin().explained_hot_key(key, &response).await;
         }
         Ok(Response::new(response))
     }
@@ -329,7 +325,7 @@ impl Admin for AdminService {
         let gateway = self.gateway.clone();
         // If the client disconnects, the repair stops before the next range.
         let steps = futures::stream::unfold((gateway, ranges), |(gateway, mut ranges)| async {
-            let step = gateway.boxed().repair_next(&mut ranges).await?;
+            let step = gateway.admin().repair_next(&mut ranges).await?;
             Some((Ok(step), (gateway, ranges)))
         });
         Ok(Response::new(Box::pin(steps)))

@@ -12,6 +12,9 @@ use quorate_cluster::dead_nodes::{is_lost, with_lost};
 use quorate_cluster::moves::{with_draining, with_move};
 use quorate_cluster::placement::{Placement, check_drainable, ranges_on_node};
 use quorate_cluster::version::{ClusterVersion, clear_skipped, version_of};
+use quorate_gateway::catalog_changes::topology_error;
+use quorate_gateway::health::reports::META_NAME;
+use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
@@ -19,9 +22,6 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::catalog_changes::topology_error;
-use crate::health::reports::META_NAME;
-use crate::request::errors::GatewayError;
 
 /// Maximum time to wait for live nodes to be detected as reachable.
 const PEER_DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,18 +29,18 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of reasons for a blocked drain in one response.
 const BLOCKED_REASONS_MAX: usize = 10;
 
-impl Admin {
+impl Admin<'_> {
     /// Starts moving a replica, or reports the progress of the move.
     ///
     /// # Errors
     ///
     /// `FIELD_INVALID`, with the reason why the replica cannot be moved.
     pub async fn move_range(
-        &self,
+        self,
         request: &v1::MoveRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MoveRangeResponse, GatewayError> {
-        let view = self.router.newest_or_local_catalog(deadline).await;
+        let view = self.router().newest_or_local_catalog(deadline).await;
         let (range, from) = (RangeId(request.range), NodeId(request.from));
         let (holders, moves) = (view.replicas(range), view.moves(range));
         if holders.is_empty() {
@@ -76,7 +76,7 @@ impl Admin {
             }
             tokio::time::sleep(PEER_POLL_INTERVAL).await;
         }
-        if !self.node.has_space_for_replica(to, self.known_size(&view, range, to).await) {
+        if !self.node().has_space_for_replica(to, self.known_size(&view, range, to).await) {
             return Err(GatewayError::field(
                 "to",
                 format!("node {to} has no disk space for range {range}"),
@@ -93,14 +93,14 @@ impl Admin {
 
     /// A range's size, or 0 if it has not been measured or the space of `to` is unknown.
     async fn known_size(&self, view: &CatalogView, range: RangeId, to: NodeId) -> u64 {
-        if self.node.has_space_for_replica(to, u64::MAX) {
+        if self.node().has_space_for_replica(to, u64::MAX) {
             return 0;
         }
         let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name).to_owned();
         let request =
             wire::StatusRequest { keyspace, sizes: true, ..wire::StatusRequest::default() };
         let reports =
-            self.node.reports(&request).await.into_iter().filter_map(|(_, report)| report);
+            self.node().reports(&request).await.into_iter().filter_map(|(_, report)| report);
         let replicas = reports.flat_map(|it| it.replicas).filter(|it| it.range == range.0);
         replicas.filter_map(|it| it.measured_bytes).max().unwrap_or(0)
     }
@@ -116,7 +116,7 @@ impl Admin {
         let placement = Placement::new(view);
         loop {
             let is_usable = |node: NodeId| {
-                self.node.peer_reachable(node) && self.node.has_space_for_replica(node, 0)
+                self.node().peer_reachable(node) && self.node().has_space_for_replica(node, 0)
             };
             if let Some(to) = placement.target(range, from, is_usable) {
                 return Ok(to);
@@ -139,7 +139,7 @@ impl Admin {
 
     /// Lists the unreachable nodes, if the reachable ones are not a majority.
     fn unreachable_majority(&self, nodes: &[NodeId]) -> Option<String> {
-        let is_unreachable = |node: &&NodeId| !self.node.peer_reachable(**node);
+        let is_unreachable = |node: &&NodeId| !self.node().peer_reachable(**node);
         let unreachable = nodes.iter().filter(is_unreachable).map(ToString::to_string);
         let unreachable: Vec<String> = unreachable.collect();
         (unreachable.len() * 2 >= nodes.len()).then(|| unreachable.join(", "))
@@ -147,11 +147,11 @@ impl Admin {
 
     /// Describes how far a range's new replica has caught up.
     async fn catch_up_progress(&self, range: RangeId, to: NodeId) -> String {
-        let view = self.node.catalog();
+        let view = self.node().catalog();
         let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
         let request =
             wire::StatusRequest { keyspace: keyspace.to_owned(), ..wire::StatusRequest::default() };
-        let reports = self.node.reports(&request).await;
+        let reports = self.node().reports(&request).await;
         let applied = |report: &wire::StatusResponse| {
             let mut replicas = report.replicas.iter().filter(|one| one.range == range.0);
             replicas.next()?.replica.as_ref().map(|one| one.applied)
@@ -177,12 +177,12 @@ impl Admin {
     ///
     /// `FIELD_INVALID`, naming a range that no other node could take.
     pub async fn drain_node(
-        &self,
+        self,
         request: &v1::DrainNodeRequest,
         deadline: Instant,
     ) -> Result<v1::DrainNodeResponse, GatewayError> {
         let node = NodeId(request.node);
-        let mut view = self.router.newest_or_local_catalog(deadline).await;
+        let mut view = self.router().newest_or_local_catalog(deadline).await;
         let is_draining = |view: &CatalogView| view.node(node).is_some_and(|one| one.draining);
         if is_draining(&view) == request.cancel || view.node(node).is_none_or(|one| one.removed) {
             let change = |base: &wire::Catalog| {
@@ -201,7 +201,7 @@ impl Admin {
             current || moves.leaving.contains(&node.0)
         };
         let count = |ranges: usize| u32::try_from(ranges).unwrap_or(u32::MAX);
-        let report = self.node.node_status(node).await;
+        let report = self.node().node_status(node).await;
         let hints = report.as_ref().map_or(0, |status| status.hints);
         let mut blocked = self.drain_blockers(&view, node, &held_ranges);
         if report.is_none() {
@@ -232,7 +232,7 @@ impl Admin {
     ) -> Result<wire::Catalog, CatalogError> {
         let mut next = with_draining(base, node, false)?;
         let needed = version_of(base);
-        if clear_skipped(&mut next, node) && self.node.supported_version(node) < Some(needed) {
+        if clear_skipped(&mut next, node) && self.node().supported_version(node) < Some(needed) {
             return Err(CatalogError::Refused(format!(
                 "node {node} was stopped when the cluster was upgraded to version {needed}; start it with \
                  the new binary, then retry"
@@ -255,7 +255,7 @@ impl Admin {
                 return Some(format!("range {range} has no majority without node {unreachable}"));
             }
             let is_usable = |node: NodeId| {
-                self.node.peer_reachable(node) && self.node.has_space_for_replica(node, 0)
+                self.node().peer_reachable(node) && self.node().has_space_for_replica(node, 0)
             };
             let to = placement.target(*range, node, is_usable);
             let is_removable = view.can_remove_replica(*range, node);
@@ -275,19 +275,19 @@ impl Admin {
     ///
     /// `FIELD_INVALID`, saying what the node still holds. Its field is `force` while a rebuild is in progress.
     pub async fn remove_node(
-        &self,
+        self,
         request: &v1::RemoveNodeRequest,
         deadline: Instant,
     ) -> Result<v1::RemoveNodeResponse, GatewayError> {
         let node = NodeId(request.node);
         let refused = |reason: String| Err(GatewayError::field("node", reason));
-        match self.node.catalog().node(node) {
+        match self.node().catalog().node(node) {
             None => return refused(format!("node {node} not found")),
             // Already removed: this is a retry after a lost response.
             Some(member) if member.removed => return Ok(v1::RemoveNodeResponse {}),
             Some(_) => {}
         }
-        match self.node.node_status(node).await {
+        match self.node().node_status(node).await {
             Some(status) if status.hints > 0 => {
                 return refused(format!(
                     "node {node} holds {} hinted write(s) for unreachable nodes; run `quorate node drain \
@@ -322,7 +322,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
 
     /// Gives up an unreachable node's data, and fails until its replicas have been rebuilt.
     async fn rebuild_lost_node(&self, node: NodeId, deadline: Instant) -> Result<(), GatewayError> {
-        let view = self.router.newest_or_local_catalog(deadline).await;
+        let view = self.router().newest_or_local_catalog(deadline).await;
         let left = view.ranges_to_rebuild(node);
         if left == 0 {
             return Ok(());
@@ -336,7 +336,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
         }
         let mut progress = format!("rebuilding {left} range(s) of node {node} on other nodes");
         let is_down = |other: &NodeId| {
-            !self.node.is_routable(*other) && !is_lost(view.wire(), *other) && *other != node
+            !self.node().is_routable(*other) && !is_lost(view.wire(), *other) && *other != node
         };
         if let Some(other) = view.staying_nodes().map(|it| it.id).find(is_down) {
             progress +=
@@ -375,8 +375,8 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
     /// # Errors
     ///
     /// `FIELD_INVALID`, naming the nodes that do not respond.
-    pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, GatewayError> {
-        let upgraded = self.node.finish_upgrade(deadline).await;
+    pub async fn finish_upgrade(self, deadline: Instant) -> Result<ClusterVersion, GatewayError> {
+        let upgraded = self.node().finish_upgrade(deadline).await;
         upgraded.map_err(|error| topology_error("upgrade", error))
     }
 
@@ -389,9 +389,9 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
         change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
         has_started: impl Fn(&CatalogView) -> bool + Send,
     ) -> Result<Arc<CatalogView>, GatewayError> {
-        match self.node.update_catalog(deadline, change).await {
+        match self.node().update_catalog(deadline, change).await {
             Err(refused @ UpdateError::Refused(_)) => {
-                let newest = self.router.newest_or_local_catalog(deadline).await;
+                let newest = self.router().newest_or_local_catalog(deadline).await;
                 if has_started(&newest) {
                     return Ok(newest);
                 }

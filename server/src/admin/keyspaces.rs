@@ -12,42 +12,42 @@ use quorate_cluster::etcd_alarms::without_alarms;
 use quorate_cluster::etcd_settings::{compacts_automatically, set_compaction};
 use quorate_cluster::indexes::IndexView;
 use quorate_cluster::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
+use quorate_gateway::access::Principal;
+use quorate_gateway::catalog_changes::{default_options, options_error, splitting};
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::{any_keyspace, check_catalog_loaded, check_open};
+use quorate_gateway::request::secret_marks::{affected_prefix, check_secrets, marks};
 use quorate_proto::options::{from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_types::{Api, KeyspaceOptions, validate_keyspace_name};
 use tokio::time::Instant;
 
-use crate::access::Principal;
 use crate::admin::Admin;
-use crate::catalog_changes::{default_options, options_error, splitting};
-use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, check_catalog_loaded, check_open};
-use crate::request::secret_marks::{affected_prefix, check_secrets, marks};
 
 /// Maximum time to wait for the ranges of a new keyspace to elect leaders.
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The polling interval during that wait.
 const LEADERS_WAIT_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Admin {
+impl Admin<'_> {
     /// Creates a keyspace, and waits briefly for its ranges on this node to elect leaders.
     ///
     /// # Errors
     ///
     /// `KEYSPACE_EXISTS`, or an invalid field. See also [`GatewayError`].
     pub async fn create_keyspace(
-        &self,
+        self,
         request: v1::CreateKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::CreateKeyspaceResponse, GatewayError> {
         validate_keyspace_name(&request.name)?;
-        let catalog = self.node.catalog();
+        let catalog = self.node().catalog();
         let wire = request.options.unwrap_or_default();
         let survive =
             request.geography.as_ref().and_then(|geography| geography.survive().parse().ok());
         let options =
             from_wire(&wire, default_options(&catalog, survive)).map_err(options_error)?;
-        self.schemas.check_new(&options, None, deadline).await?;
+        self.gateway.schemas().check_new(&options, None, deadline).await?;
         let name = request.name.as_str();
         let settings = Settings {
             geography: request.geography.as_ref(),
@@ -77,12 +77,12 @@ impl Admin {
     ///
     /// The request changes an immutable option. See also [`GatewayError`].
     pub async fn alter_keyspace(
-        &self,
+        self,
         request: v1::AlterKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::AlterKeyspaceResponse, GatewayError> {
-        self.router.learn_keyspace(&request.name).await;
-        let catalog = self.node.catalog();
+        self.router().learn_keyspace(&request.name).await;
+        let catalog = self.node().catalog();
         let current = any_keyspace(&catalog, &request.name)?;
         check_open(current)?;
         let mut wire = request.options.unwrap_or_default();
@@ -91,9 +91,9 @@ impl Admin {
         check_immutable_options(&current.options, &next)?;
         let changes_marks = marks(&next).ne(marks(&current.options));
         if marks(&next).count() > marks(&current.options).count() {
-            self.keyring.check_has_key()?;
+            self.gateway.keyring().check_has_key()?;
         }
-        self.schemas.check_new(&next, Some(&current.options), deadline).await?;
+        self.gateway.schemas().check_new(&next, Some(&current.options), deadline).await?;
         let name = request.name.as_str();
         let settings = Settings {
             geography: request.geography.as_ref(),
@@ -118,7 +118,7 @@ impl Admin {
             .await?;
         if changes_marks {
             // The client may send its next write to any node.
-            self.node.await_catalog_everywhere(catalog.epoch(), deadline).await;
+            self.node().await_catalog_everywhere(catalog.epoch(), deadline).await;
         }
         let keyspace = any_keyspace(&catalog, name)?;
         Ok(v1::AlterKeyspaceResponse { keyspace: Some(keyspace_to_wire(&catalog, keyspace)) })
@@ -130,12 +130,12 @@ impl Admin {
     ///
     /// `KEYSPACE_NOT_FOUND`. See also [`GatewayError`].
     pub async fn drop_keyspace(
-        &self,
+        self,
         request: v1::DropKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::DropKeyspaceResponse, GatewayError> {
-        self.router.learn_keyspace(&request.name).await;
-        let catalog = self.node.catalog();
+        self.router().learn_keyspace(&request.name).await;
+        let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.name)?;
         let (name, id) = (keyspace.name.as_str(), keyspace.id.0);
         self.change_catalog(deadline, name, |base| {
@@ -151,11 +151,11 @@ impl Admin {
     ///
     /// `KEYSPACE_NOT_FOUND`, or `NO_LEADER` if this node has no catalog yet.
     pub async fn list_keyspaces(
-        &self,
+        self,
         request: &v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
-        self.router.learn_keyspace(&request.name).await;
-        let catalog = self.node.catalog();
+        self.router().learn_keyspace(&request.name).await;
+        let catalog = self.node().catalog();
         let keyspaces = if request.name.is_empty() {
             check_catalog_loaded(&catalog)?;
             catalog.keyspaces().iter().map(|it| keyspace_to_wire(&catalog, it)).collect()
@@ -173,13 +173,13 @@ impl Admin {
     /// `PERMISSION_DENIED`, whether or not the named keyspace exists, or any error of
     /// [`Admin::list_keyspaces`].
     pub(crate) async fn visible_keyspaces(
-        &self,
+        self,
         principal: &Principal,
         request: &v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
         let name = &*request.name;
-        if !name.is_empty() && !self.authorizer.has_any_grant(principal, name, &[]) {
-            self.authorizer
+        if !name.is_empty() && !self.authorizer().has_any_grant(principal, name, &[]) {
+            self.authorizer()
                 .authorize_one(principal, &Requirement::Any(name.into(), Permission::Read))?;
         }
         let mut listed = self.list_keyspaces(request).await?;
@@ -187,16 +187,16 @@ impl Admin {
             let name = &keyspace.name;
             if let Some(options) = &mut keyspace.options {
                 let is_visible = |prefix: &str| {
-                    self.authorizer.has_any_grant(principal, name, prefix.as_bytes())
+                    self.authorizer().has_any_grant(principal, name, prefix.as_bytes())
                 };
                 options.schemas.retain(|schema| is_visible(affected_prefix(&schema.prefix)));
                 options.quotas.retain(|quota| is_visible(&quota.prefix));
             }
             let is_visible = |index: &v1::Index| {
-                self.authorizer.has_any_grant(principal, name, index.prefix.as_bytes())
+                self.authorizer().has_any_grant(principal, name, index.prefix.as_bytes())
             };
             keyspace.indexes.retain(is_visible);
-            self.authorizer.has_any_grant(principal, name, &[])
+            self.authorizer().has_any_grant(principal, name, &[])
         });
         Ok(listed)
     }
@@ -206,14 +206,13 @@ impl Admin {
     /// # Errors
     ///
     /// The meta range does not respond.
-    #[quorate_types::boxed_future]
     pub async fn secret_keys(
-        &self,
+        self,
         principal: &Principal,
         deadline: Instant,
     ) -> Result<v1::SecretKeysResponse, GatewayError> {
-        let mut keys = self.keyring.survey(deadline).await?;
-        keys.keyspaces.retain(|it| self.authorizer.has_any_grant(principal, &it.keyspace, &[]));
+        let mut keys = self.gateway.keyring().survey(deadline).await?;
+        keys.keyspaces.retain(|it| self.authorizer().has_any_grant(principal, &it.keyspace, &[]));
         Ok(keys)
     }
 
@@ -222,8 +221,8 @@ impl Admin {
             let local_ranges = keyspace
                 .ranges
                 .iter()
-                .filter(|range| range.replicas.contains(&self.node.node_id()));
-            let leaders = local_ranges.map(|range| self.node.group(range.id)?.leader());
+                .filter(|range| range.replicas.contains(&self.node().node_id()));
+            let leaders = local_ranges.map(|range| self.node().group(range.id)?.leader());
             if leaders.into_iter().all(|leader| leader.is_some()) {
                 return;
             }
