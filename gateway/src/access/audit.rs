@@ -15,9 +15,9 @@ use tracing_mutex::parkinglot::Mutex;
 
 use super::{Principal, RequiresPermissions};
 use crate::access::Authorizer;
+use crate::access::audit_policy::{Audit, AuditPolicy, AuditSink};
 use crate::metrics::code_name;
 use crate::request::errors::GatewayError;
-use crate::state::audit_policy::{Audit, AuditPolicy, AuditSink};
 
 /// Maximum number of required permissions listed in one line. A transaction may have thousands.
 const LOGGED_PERMISSIONS_MAX: usize = 32;

@@ -11,10 +11,13 @@
 //! that received it from the client.
 
 pub(crate) mod audit;
+pub(crate) mod audit_policy;
+pub(crate) mod jwt;
 mod leases;
 mod metered;
 pub mod middleware;
 pub mod origin;
+mod passwords;
 mod required_permissions;
 pub mod rules;
 pub mod service;
@@ -32,11 +35,11 @@ use quorate_tls::{Caller, Certificate};
 use tracing_mutex::parkinglot::Mutex;
 
 use self::stream_permissions::StreamPermissions;
+use crate::access::audit_policy::Audit;
+use crate::access::jwt::{JwtKeys, JwtOptions, JwtVerifier};
+use crate::access::passwords::Passwords;
 use crate::request::errors::GatewayError;
-use crate::state::audit_policy::Audit;
-use crate::state::jwt::{self, JwtKeys, JwtOptions, JwtVerifier};
 use crate::state::limits::Accounts;
-use crate::state::passwords::Passwords;
 
 pub use self::audit::PendingAudit;
 pub use self::leases::{LEASE_LOOKUPS_MAX, LeaseAccess};

@@ -32,12 +32,12 @@ use crate::secrets::Secrets;
 use crate::state::attempts::CoordinatedAttempts;
 use crate::state::recent_latencies::RecentLatencies;
 use crate::state::slow_requests::SlowRequests;
-use crate::state::watch::limits::WatchLimits;
 use crate::strong::StrongPath;
 use crate::strong::linearizable_snapshot::LinearizableSnapshots;
 use crate::strong::read_point::ReadPoints;
 use crate::strong::txn::Transactions;
 use crate::watch::Watches;
+use crate::watch::limits::WatchLimits;
 
 impl Gateway {
     /// Creates a node's gateway, and registers `peer_handler` for the requests that other gateways forward.

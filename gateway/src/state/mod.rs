@@ -1,11 +1,7 @@
-//! The types of the state that the gateway's components own.
+//! What the gateway tracks across requests: limits, attempts in flight, snapshot queues, latencies and slow requests.
 
 pub(crate) mod attempts;
-pub(crate) mod audit_policy;
-pub(crate) mod jwt;
 pub(crate) mod limits;
-pub(crate) mod passwords;
 pub(crate) mod recent_latencies;
 pub(crate) mod slow_requests;
 pub(crate) mod snapshot_queues;
-pub mod watch;

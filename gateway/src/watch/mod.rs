@@ -15,7 +15,10 @@
 //! A watch never blocks other work. A client that does not read stays at its positions, and holds one
 //! message and at most two pages per range.
 
+mod catch_up;
+mod earliest;
 mod events;
+pub mod limits;
 mod order;
 mod positions;
 mod resume;
@@ -48,8 +51,8 @@ use crate::request::errors::GatewayError;
 use crate::request::validate;
 use crate::routing::Router;
 use crate::secrets::Secrets;
-use crate::state::watch::limits::WatchLimits;
 use crate::strong::read_point::ReadPoints;
+use crate::watch::limits::WatchLimits;
 
 pub use self::events::{Page, PageRequest};
 pub use self::stream::WatchService;

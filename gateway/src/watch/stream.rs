@@ -25,8 +25,8 @@ use crate::request::errors::GatewayError;
 use crate::request::fields::default_keyspace;
 use crate::request::key::keyspace;
 use crate::secrets::Secrets;
-use crate::state::watch::limits::WatchPermit;
 use crate::watch::Watches;
+use crate::watch::limits::WatchPermit;
 
 /// Default interval between progress notifications.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);

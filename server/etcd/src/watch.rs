@@ -14,7 +14,7 @@ use prost::Message;
 use quorate_gateway::access::{PermissionGuard, Principal};
 use quorate_gateway::request::context::address_of;
 use quorate_gateway::request::errors::GatewayError;
-use quorate_gateway::state::watch::limits::{WATCHES_PER_CONNECTION_MAX, WatchPermit};
+use quorate_gateway::watch::limits::{WATCHES_PER_CONNECTION_MAX, WatchPermit};
 use quorate_gateway::watch::{MESSAGE_BYTES_MAX, Page, PageRequest, WatchSpec};
 use quorate_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcd::etcdserverpb::watch_request::RequestUnion;

@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use super::limits::overloaded;
 use crate::request::errors::GatewayError;
+use crate::state::limits::overloaded;
 
 /// Maximum number of concurrent hash computations. Each uses 19 MiB and one CPU.
 const HASHES_MAX: usize = 2;

@@ -9,7 +9,7 @@ use quorate_types::memory::{Budget, BudgetUsage, MemoryLimit};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::request::errors::GatewayError;
-use crate::state::watch::catch_up::CatchUp;
+use crate::watch::catch_up::CatchUp;
 
 /// Maximum number of open watches on one connection.
 pub const WATCHES_PER_CONNECTION_MAX: usize = 1024;
