@@ -120,7 +120,6 @@ async fn assert_lease_reads(world: &TestCluster, expected: bool, case: &str) {
 fn lease_reads_stop_while_the_clock_of_any_replica_is_beyond_the_bound() {
     for one_way_ms in [10, 75] {
         with_cluster(403, |world| async move {
-            world.await_current_version().await;
             let request = v1::CreateKeyspaceRequest {
                 geography: Some(v1::Geography {
                     lease_reads_ms: Some(50),

@@ -125,3 +125,22 @@ fn a_picked_value_keeps_its_expiry_and_its_lease() {
         assert_eq!(after.entry.unwrap().expires_at, leased.expires_at);
     });
 }
+
+#[test]
+fn resolving_without_a_level_needs_a_majority() {
+    AuthCluster::run(79, async |guarded| {
+        let world = &guarded.world;
+        for value in ["a", "b"] {
+            let sibling =
+                v1::PutRequest { context: Some(Default::default()), ..put("default", "k", value) };
+            world.call(0, sibling.at("eventual:all")).await;
+        }
+        world.isolate(0);
+        let read = get("default", "k").at("eventual:one");
+        let before = world.call(0, read.clone()).await;
+        let (first, second) = (before.entry.unwrap().dot, &before.siblings[0].dot);
+        let path = format!("do/resolve?key=k&seen={first},{second}&pick={first}");
+        assert_ne!(fetch(&guarded, &path, &guarded.root).await.0, 200);
+        assert_eq!(world.call(0, read).await.siblings.len(), 1);
+    });
+}

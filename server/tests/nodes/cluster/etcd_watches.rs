@@ -24,7 +24,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the keyspace. Returns its leader and a follower.
 pub(super) async fn create(world: &TestCluster) -> (usize, usize) {
-    world.await_current_version().await;
     world.create("etcd", v1::KeyspaceOptions { api: "etcd".to_owned(), ..strong("ordered") }).await;
     world.await_filled("etcd").await;
     let (leader, [follower, _]) = world.followers("etcd", KEY).await;

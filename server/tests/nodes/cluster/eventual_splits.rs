@@ -23,7 +23,6 @@ use crate::tasks::retry;
 type Contents = BTreeMap<String, String>;
 
 async fn create(world: &TestCluster, mode: &str, splitting: Splitting) {
-    world.await_current_version().await;
     world.create_splitting(KEYSPACE, in_mode(mode), &splitting.to_string()).await;
 }
 

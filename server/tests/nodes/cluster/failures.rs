@@ -262,7 +262,6 @@ fn the_end_of_a_long_partition_raises_no_alarm_about_stalled_ranges() {
 #[test]
 fn a_ladder_at_a_node_without_a_replica_succeeds_while_all_replicas_start() {
     with_cluster(38, |world| async move {
-        world.await_current_version().await;
         world.await_filled("default").await;
         let (stand_in, (replicas, _)) =
             (world.stand_in("default", "k"), world.replicas("default", "k"));

@@ -13,7 +13,6 @@ use crate::requests::{batch, lease_grant, lease_revoke, op_put_leased};
 
 /// Returns the tokens of two users of the prefix `a/` and one of the prefix `b/`.
 async fn add_users(guarded: &AuthCluster) -> [String; 3] {
-    guarded.world.await_current_version().await;
     for role in ["a", "b"] {
         let permissions = [v1::Permission::Read, v1::Permission::Write];
         let grant = role_grant(role, "*", &format!("{role}/"), &permissions);

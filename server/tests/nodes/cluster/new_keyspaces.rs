@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_gateway::Limits;
 use quorate_proto::internal::envelope::Body;
+use quorate_server::admin::Administer;
 use quorate_simulate::node_id;
 use quorate_types::RangeId;
 
@@ -21,13 +22,12 @@ fn the_first_request_at_all_waits_for_a_replica_that_lacks_the_keyspace() {
     {
         run_simulated(async {
             let world = TestCluster::with_nodes(1, Limits::default(), 3).await;
-            world.await_current_version().await;
             world.await_filled("default").await;
             let meta = |at: usize| world.nodes[at].group(RangeId::META).unwrap();
             let lagging = (1..3).find(|at| !meta(*at).is_leader()).unwrap();
             world.network.lose_matching(node_id(lagging), has_catalog, 10 * CATALOG_DELAY);
             let request = new_keyspace("new", in_mode(mode));
-            world.gateways[0].boxed().create_keyspace(request, deadline()).await.unwrap();
+            world.gateways[0].admin().create_keyspace(request, deadline()).await.unwrap();
             assert!(world.nodes[lagging].catalog().keyspace("new").is_none());
             world.network.lose_matching(node_id(lagging), has_catalog, CATALOG_DELAY);
             if is_write {

@@ -27,7 +27,6 @@ async fn put_many(world: &TestCluster, prefix: &str, count: usize) {
 #[test]
 fn query_tokens_hide_the_entries_of_other_keys() {
     with_cluster(411, async |world| {
-        world.await_current_version().await;
         world.create(KEYSPACE, strong("ordered")).await;
         build(&world, KEYSPACE, by_town()).await;
         world.put(0, KEYSPACE, "own/1", &in_town("a")).await;

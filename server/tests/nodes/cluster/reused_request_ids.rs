@@ -14,7 +14,6 @@ use crate::requests::{
 
 /// Creates the keyspace in a cluster at the current version.
 async fn prepare(world: &TestCluster, options: v1::KeyspaceOptions) {
-    world.await_current_version().await;
     world.create(KEYSPACE, options).await;
 }
 

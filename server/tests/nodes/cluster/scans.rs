@@ -330,7 +330,6 @@ fn a_scan_continues_past_thousands_of_invisible_keys() {
 #[test]
 fn a_scan_does_not_wait_for_a_replica_without_data() {
     with_cluster(77, async |world| {
-        world.await_current_version().await;
         let (node, is_append) = (&world.nodes[3], |body: &Body| matches!(body, Body::Append(_)));
         world.network.lose_matching(node.node_id(), is_append, Duration::from_secs(60));
         world.create("new", hashed(4)).await;

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
+use quorate_server::admin::Administer;
 use quorate_simulate::{Cluster, NodeSettings, node_id, wait_until};
 use tokio::time::{Instant, sleep};
 
@@ -147,7 +148,6 @@ fn a_range_splits_and_merges_on_slow_disks() {
     run_simulated(async {
         let world = TestCluster::with_nodes(1, Default::default(), 3).await;
         world.create("ordered", mixed("siblings")).await;
-        world.await_current_version().await;
         world.disks.iter().for_each(|it| it.set_sync_latency(Duration::from_secs(2)));
         world.put(0, "ordered", "z", "value").await;
         let until = Instant::now() + Duration::from_secs(240);

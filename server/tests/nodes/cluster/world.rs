@@ -4,11 +4,11 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use quorate_cluster::environment::SimulatedClock;
-use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_eventual::EventualNode;
 use quorate_gateway::{Gateway, GatewayError, Limits};
 use quorate_proto::v1;
 use quorate_raft::{RaftNode, RaftNodeOptions, seed_thread};
+use quorate_server::admin::Administer;
 use quorate_simulate::{
     Cluster, NodeOptions, NodeSettings, node_index, seeded_runtime, wait_until,
 };
@@ -112,12 +112,6 @@ impl TestCluster {
             disks: cluster.all().map(|at| cluster.disk(at)).collect(),
             cluster,
         }
-    }
-
-    /// Waits until the new cluster has raised its version, which enables all features.
-    pub async fn await_current_version(&self) {
-        let is_raised = |node: &RaftNode| node.catalog().cluster_version() == CLUSTER_VERSION;
-        eventually("the version is raised", || self.nodes.iter().all(is_raised)).await;
     }
 
     /// Waits until every replica of a keyspace is open and serves weak reads.

@@ -77,7 +77,6 @@ fn typed_texts(value: Value) -> Vec<String> {
 
 impl<'a> Keyspace<'a> {
     async fn create(world: &'a TestCluster, mode: &str, conflict: &str) -> Keyspace<'a> {
-        world.await_current_version().await;
         let name = format!("{mode}-{conflict}").replace('_', "-");
         world.create(&name, with_policy(mode, conflict)).await;
         sleep(SETTLE).await;

@@ -16,7 +16,6 @@ const HALF: &str = "eventual:2,strict";
 /// Starts five nodes, and creates the keyspace `data` with `replication` replicas.
 async fn start(replication: u32) -> TestCluster {
     let world = TestCluster::with_nodes(52, Limits::default(), NODES).await;
-    world.await_current_version().await;
     let options = v1::KeyspaceOptions { replication, ..with_policy("mixed", "siblings") };
     world.create("data", options).await;
     sleep(SETTLE).await;
