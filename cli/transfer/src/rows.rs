@@ -43,7 +43,7 @@ pub fn rows(
     client: &Client,
     options: ScanOptions,
     keyspace: &KeyspaceOptions,
-) -> impl Stream<Item = Result<Row, ClientError>> + Send + use<> {
+) -> impl Stream<Item = Result<Row, ClientError>> + Send {
     let is_eventual = keyspace.mode == Mode::Eventual || has_eventual_rung(&options.read);
     let incomplete = match (keyspace.mode, keyspace.conflict) {
         (Mode::Strong, _) | (_, ConflictPolicy::LastWriteWins) => IncompleteKeys::None,
