@@ -5,7 +5,6 @@ use axum::Json;
 use axum::response::{IntoResponse, Response};
 use quorate_client::secrets::MASK;
 use quorate_gateway::access::Principal;
-use quorate_gateway::admin::as_json::explain_as_json;
 use quorate_gateway::request::response::OperationResponse;
 use quorate_gateway::request::secret_marks::is_secret;
 use quorate_gateway::{Context, Gateway, GatewayError};
@@ -20,6 +19,8 @@ use super::json::{
     typed_to_json,
 };
 use super::request::{ConsoleRequest, conflict_error, error_response, json_response};
+use crate::admin::Administer;
+use crate::admin::as_json::explain_as_json;
 
 const KEYS_MAX: u32 = 100;
 const VERSIONS_MAX: u32 = 50;
@@ -39,11 +40,15 @@ impl ConsoleRequest {
         }
     }
 
-    async fn read(&self, with_lease: bool) -> Result<v1::GetResponse, Status> {
+    async fn read(
+        &self,
+        consistency: v1::Consistency,
+        with_lease: bool,
+    ) -> Result<v1::GetResponse, Status> {
         let request = Asked::Get(v1::GetRequest {
             keyspace: self.keyspace.clone(),
             key: self.query.bytes("key"),
-            consistency: Some(self.consistency(false)?),
+            consistency: Some(consistency),
             at_revision: 0,
             with_lease,
         });
@@ -53,7 +58,11 @@ impl ConsoleRequest {
     /// Replaces the siblings `seen` with the sibling `pick`, which keeps its expiry and its lease. Both parameters
     /// identify values by their dots.
     async fn resolve(&self) -> Result<Value, Status> {
-        let response = self.read(true).await?;
+        // Only pages fall back to a weaker level by default, never a change.
+        let has_level = !self.query.text("level").is_empty();
+        let consistency =
+            if has_level { self.consistency(false)? } else { v1::Consistency::default() };
+        let response = self.read(consistency, true).await?;
         let values = || response.entry.iter().chain(&response.siblings);
         let (seen, pick) = (self.query.text("seen"), self.query.text("pick"));
         let has_seen_all = values().all(|one| seen.split(',').any(|dot| dot == one.dot));
@@ -62,8 +71,6 @@ impl ConsoleRequest {
             .filter(|_| has_seen_all && !response.siblings.is_empty());
         let picked = picked.ok_or_else(|| conflict_error("The key"))?;
         let receipt = response.receipt.clone().unwrap_or_default();
-        let left_micros =
-            picked.expires_at.saturating_sub(self.gateway.node().expiry_clock().wall().0);
         let request = Asked::Put(v1::PutRequest {
             keyspace: self.keyspace.clone(),
             key: self.query.bytes("key"),
@@ -76,7 +83,6 @@ impl ConsoleRequest {
                     .collect(),
                 ..v1::Consistency::default()
             }),
-            ttl_ms: if picked.expires_at == 0 { 0 } else { (left_micros / 1_000).max(1) },
             expires_at: Some(picked.expires_at),
             lease: if picked.dot.starts_with("log:") { response.lease } else { 0 },
             // With this context, a write made after the read is kept as a sibling.
@@ -89,7 +95,7 @@ impl ConsoleRequest {
     }
 
     async fn get(&self) -> Result<Value, Status> {
-        let mut response = self.read(false).await?;
+        let mut response = self.read(self.consistency(false)?, false).await?;
         self.mask(response.entry.iter_mut().chain(&mut response.siblings));
         let to_json = |entry: &v1::KeyValue| entry_to_json(entry, VALUE_DISPLAY_MAX_BYTES);
         Ok(json!({
