@@ -28,7 +28,7 @@ one. A counter is printed as a number, a set as one element per line, and a map 
 pub(in crate::cli) struct GetArgs {
     /// Key (used as raw bytes)
     key: OsString,
-    /// Print the value's exact bytes, without a trailing newline, even to a terminal
+    /// Print the value's exact bytes, without a trailing newline, even to a terminal; fails if the key has siblings
     #[arg(long)]
     raw: bool,
     /// Read at this revision instead of the latest
@@ -46,6 +46,10 @@ pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), C
     let key = input::argument(&args.key);
     let options = ReadOptions { at: args.at.map(Revision), ..args.consistency.read()? };
     let got = client.get_with(key.clone(), options).await?;
+    // Before the context is saved, which would cover the values that are not printed.
+    if args.raw && !output.is_json() {
+        refuse_siblings(&key, &got)?;
+    }
     args.consistency.save_state(&got.receipt, &output)?;
     let Some(entry) = &got.entry else {
         output.print_receipt(&got.receipt);
@@ -95,6 +99,18 @@ pub(in crate::cli) fn print(
     }
     output.print_receipt(&got.receipt);
     Ok(())
+}
+
+/// Fails if the key has several values, for a command that can handle only one.
+pub(in crate::cli) fn refuse_siblings(key: &[u8], got: &Got) -> Result<(), CliError> {
+    if got.siblings.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::refused(
+        Exit::Condition,
+        format!("key {:?} has {} concurrent values", display_key(key), got.siblings.len() + 1),
+        "`quorate resolve KEY` shows the values and replaces them with one",
+    ))
 }
 
 /// The error for a missing key.

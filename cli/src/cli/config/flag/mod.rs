@@ -25,6 +25,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
+use crate::cli::kv::get::refuse_siblings;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
 
@@ -234,7 +235,10 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     let key = args.at.key(&args.name);
     let options =
         WriteOptions { ladder: Some(Level::Linearizable.into()), ..WriteOptions::default() };
-    let read = client.read_for_merge(key, options).await?;
+    let read = client.read_for_merge(key.clone(), options).await?;
+    if args.file.is_none() {
+        refuse_siblings(&key, read.got())?;
+    }
     let (flag, source) = wanted(&args, read.got().entry.as_ref())?;
     flag.validate().map_err(|error| invalid_flag_error(&args.name, &error))?;
     let text = format_full_precision(&json!(flag), source.as_ref());
