@@ -85,6 +85,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...Option) (*Got, 
 	if err != nil {
 		return nil, err
 	}
+	c.link.singleValues.record(c.keyspace, key, response)
 	return readGot(key, response), nil
 }
 
@@ -132,10 +133,15 @@ func (c *Client) Touch(ctx context.Context, key string, options ...Option) (*Tou
 
 // Delete deletes a key. Deleting a key that does not exist succeeds.
 //
-// Options: Level, IfRevision, Seen, Fence, As.
+// Options: Level, IfRevision, ReplaceSiblings, Seen, Fence, As.
 func (c *Client) Delete(ctx context.Context, key string, options ...Option) (*Deleted, error) {
 	set, err := readOptions(deletes, options)
 	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithDeadline(ctx, c.link.deadline(ctx))
+	defer cancel()
+	if err := c.refuseSiblings(ctx, set, keyVersion{key, set.revision}); err != nil {
 		return nil, err
 	}
 	request := &pb.DeleteRequest{
@@ -163,7 +169,7 @@ func Present() Expect { return Expect{&pb.Expect{State: &pb.Expect_Present{Prese
 // Value expects exactly this value.
 func Value(value []byte) Expect { return Expect{&pb.Expect{State: &pb.Expect_Value{Value: value}}} }
 
-// Revision expects exactly this revision.
+// Revision expects exactly this revision. To replace its siblings, a write needs ReplaceSiblings.
 func Revision(revision uint64) Expect {
 	return Expect{&pb.Expect{State: &pb.Expect_Revision{Revision: revision}}}
 }
@@ -177,12 +183,17 @@ func (e Expect) state() *pb.Expect {
 
 // CompareAndSet writes a key if it is in the expected state. A mismatch is not an error; check Swapped.Succeeded.
 //
-// Options: Level, TTL, KeepTTL, WithLease, Fence, As.
+// Options: Level, TTL, KeepTTL, WithLease, ReplaceSiblings, Fence, As.
 func (c *Client) CompareAndSet(
 	ctx context.Context, key string, expect Expect, value []byte, options ...Option,
 ) (*Swapped, error) {
 	set, err := readOptions(swaps, options)
 	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithDeadline(ctx, c.link.deadline(ctx))
+	defer cancel()
+	if err := c.refuseSiblings(ctx, set, keyVersion{key, expect.wire.GetRevision()}); err != nil {
 		return nil, err
 	}
 	return c.compareAndSet(ctx, key, expect, value, set)

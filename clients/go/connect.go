@@ -116,8 +116,9 @@ type link struct {
 	timeout     time.Duration
 	accessToken *reloaded[string]
 	// One for each endpoint.
-	pools  []*pool
-	alarms alarms
+	pools        []*pool
+	alarms       alarms
+	singleValues singleValues
 	// The set of each *LiveConfig that still reports.
 	configs sync.Map
 	// Canceled when the client is closed.

@@ -40,25 +40,26 @@ var methodNames = map[methods]string{
 
 // settings holds the combined options of a request.
 type settings struct {
-	rungs         []*pb.Rung
-	fence         bool
-	bestAvailable bool
-	revision      uint64
-	ttlMillis     uint64
-	keepTTL       bool
-	lease         uint64
-	seen          []byte
-	requestID     RequestID
-	prefix        string
-	delimiter     string
-	start, end    string
-	limit         int
-	reverse       bool
-	keysOnly      bool
-	oneKey        bool
-	previous      bool
-	perRange      bool
-	positions     []Position
+	rungs           []*pb.Rung
+	fence           bool
+	bestAvailable   bool
+	revision        uint64
+	ttlMillis       uint64
+	keepTTL         bool
+	replaceSiblings bool
+	lease           uint64
+	seen            []byte
+	requestID       RequestID
+	prefix          string
+	delimiter       string
+	start, end      string
+	limit           int
+	reverse         bool
+	keysOnly        bool
+	oneKey          bool
+	previous        bool
+	perRange        bool
+	positions       []Position
 
 	// The absolute expiry of a merged value, which overrides ttlMillis; 0: never.
 	expiresAtMicros *uint64
@@ -160,6 +161,16 @@ func As(id RequestID) Option {
 // Delete.
 func IfRevision(revision uint64) Option {
 	return Option{"IfRevision", deletes, func(s *settings) error { s.revision = revision; return nil }}
+}
+
+// ReplaceSiblings lets a write on the condition of a key's revision replace all siblings of that key. Pass it if the
+// write merges them. Otherwise the write fails with the reason TOO_MANY_SIBLINGS if there are any, and first reads the
+// key, unless this client has just read that revision. For CompareAndSet, Delete and Transact.
+func ReplaceSiblings() Option {
+	return Option{"ReplaceSiblings", swaps | deletes | transactions, func(s *settings) error {
+		s.replaceSiblings = true
+		return nil
+	}}
 }
 
 // Between selects the keys in [start, end). An empty end means no upper bound. Use it with an empty prefix. For Scan,

@@ -66,10 +66,9 @@ type Transacted struct {
 	Receipt Receipt
 }
 
-// Transact executes a transaction. A failed condition is not an error; check Transacted.Succeeded. If the keyspace has
-// a quota, all keys must be in one range.
+// Transact executes a transaction. A failed condition is not an error; check Transacted.Succeeded.
 //
-// Options: Level, As.
+// Options: Level, ReplaceSiblings, As.
 func (c *Client) Transact(ctx context.Context, transaction Transaction, options ...Option) (*Transacted, error) {
 	set, err := readOptions(transactions, options)
 	if err != nil {
@@ -88,6 +87,11 @@ func (c *Client) Transact(ctx context.Context, transaction Transaction, options 
 		request.Compare = append(request.Compare, &pb.Compare{
 			Key: []byte(condition.Key), Expect: condition.Expect.state(),
 		})
+	}
+	ctx, cancel := context.WithDeadline(ctx, c.link.deadline(ctx))
+	defer cancel()
+	if err := c.refuseSiblings(ctx, set, replacedVersions(request)...); err != nil {
+		return nil, err
 	}
 	response, err := run(ctx, c, request, set.requestID, services.Txn)
 	if err != nil {

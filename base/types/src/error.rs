@@ -141,7 +141,7 @@ reasons! {
     ContextInvalid = "CONTEXT_INVALID",
     /// The keyspace's conflict policy does not support the operation.
     PolicyMismatch = "POLICY_MISMATCH",
-    /// The key would have too many concurrent values.
+    /// The key would have too many concurrent values, or has several where a client expects one.
     TooManySiblings = "TOO_MANY_SIBLINGS",
     /// A counter does not fit 64 bits.
     CounterOverflow = "COUNTER_OVERFLOW",

@@ -264,9 +264,10 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
                  `--keyspace` of its type; `quorate keyspace create NAME --mode eventual --conflict counter` (or `set`, \
                  `map`) creates one, and `quorate keyspace show NAME` shows the conflict policy",
         ),
-        Reason::TooManySiblings => {
-            Some("`quorate resolve KEY` shows the values and replaces them with one")
-        }
+        Reason::TooManySiblings => Some(
+            "`quorate resolve KEY` shows the values and replaces them with one; a write on the condition of a \
+                 revision replaces them with --replace-siblings",
+        ),
         Reason::SchemaViolated => Some("`quorate config schema show PREFIX` shows the schema"),
         Reason::DiskFull => Some(
             "`quorate ranges` shows the sizes; deleted keys keep their space for the keyspace's --history",

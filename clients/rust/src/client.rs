@@ -26,6 +26,7 @@ use crate::request_ids::Identity;
 use crate::route_refresh::{refresh_keyspace, refresh_leaders, refresh_locations};
 use crate::routing::{Preference, RangeRoute, Target, View};
 use crate::session::Session;
+use crate::siblings::SingleValues;
 
 /// A connection to a Quorate cluster, bound to one keyspace. Cheap to clone: clones share
 /// connections and the client ID that deduplicates writes.
@@ -61,6 +62,7 @@ fn is_eventual(rung: &v1::Rung) -> bool {
 pub(crate) struct Shared {
     pub(crate) endpoints: Endpoints,
     pub(crate) routes: Routes,
+    pub(crate) single_values: SingleValues,
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) retries: bool,
@@ -117,6 +119,7 @@ impl Client {
             shared: Arc::new(Shared {
                 endpoints,
                 routes: Routes::default(),
+                single_values: SingleValues::new(),
                 timeout: options.timeout,
                 attempt_timeout: options.attempt_timeout,
                 retries: options.retries,
@@ -154,6 +157,7 @@ impl Client {
             shared: Arc::new(Shared {
                 endpoints: shared.endpoints.with_bearer(bearer),
                 routes: Routes::default(),
+                single_values: SingleValues::new(),
                 timeout: shared.timeout,
                 attempt_timeout: shared.attempt_timeout,
                 retries: shared.retries,

@@ -306,6 +306,7 @@ mod routing;
 mod scans;
 pub mod secrets;
 mod session;
+mod siblings;
 mod stream;
 mod ttl;
 mod typed;

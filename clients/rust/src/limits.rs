@@ -115,3 +115,6 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// See [`STREAM_WINDOW_BYTES`], which bounds the memory. h2 closes a connection once the overhead of its small
 /// unread frames reaches half of this, and one watch that is not read can have 30 MiB of overhead.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+
+/// Number of keys for which a client remembers that a get found no siblings.
+pub(crate) const SINGLE_VALUES_MAX: usize = 1024;

@@ -93,7 +93,8 @@ impl MergeRead<'_> {
     ) -> Result<Option<Written>, ClientError> {
         let (key, entry) = (self.key.clone(), self.got.entry.as_ref());
         let expect = entry.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
-        let (options, expiry) = self.lifetime_of(&self.got.values_by_dot());
+        let (mut options, expiry) = self.lifetime_of(&self.got.values_by_dot());
+        options.replace_siblings = true;
         match self.client.run_compare_and_set(key, expect, value.into(), options, expiry).await {
             Ok(CasOutcome::Done(written)) => Ok(Some(written)),
             Ok(CasOutcome::Refused { .. }) => Ok(None),

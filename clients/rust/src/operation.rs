@@ -1,5 +1,6 @@
 //! Operations and conditions of transactions and batches.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -84,7 +85,8 @@ pub(crate) fn operations_into_wire(
 /// The state that a key must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// The key has exactly this revision.
+    /// The key has exactly this revision. To replace its siblings, a write needs
+    /// [`replace_siblings`](crate::WriteOptions::replace_siblings).
     Revision(Revision),
     /// The key has exactly this value.
     Value(Bytes),
@@ -95,6 +97,14 @@ pub enum Expect {
 }
 
 impl Expect {
+    /// The key with the expected revision, if this is a condition on the revision.
+    pub(crate) fn version_of(&self, key: &Bytes) -> Option<(Bytes, Revision)> {
+        match self {
+            Self::Revision(revision) => Some((key.clone(), *revision)),
+            Self::Value(_) | Self::Absent | Self::Present => None,
+        }
+    }
+
     pub(crate) fn into_wire(self) -> v1::Expect {
         use v1::expect::State;
         v1::Expect {
@@ -149,5 +159,20 @@ impl Txn {
     pub fn otherwise(mut self, operation: Operation) -> Self {
         self.otherwise.push(operation);
         self
+    }
+
+    /// The keys that `then` writes if they have the expected revisions, with these revisions.
+    pub(crate) fn replaced_versions(&self) -> Vec<(Bytes, Revision)> {
+        let mut versions: Vec<_> =
+            self.compare.iter().filter_map(|it| it.expect.version_of(&it.key)).collect();
+        if !versions.is_empty() {
+            let written = self.then.iter().filter_map(|operation| match operation {
+                Operation::Put { key, .. } | Operation::Delete { key } => Some(&key[..]),
+                Operation::Get { .. } => None,
+            });
+            let written: BTreeSet<_> = written.collect();
+            versions.retain(|(key, _)| written.contains(&key[..]));
+        }
+        versions
     }
 }

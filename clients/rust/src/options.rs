@@ -163,6 +163,10 @@ pub struct WriteOptions {
     pub at_least_once: bool,
     /// For deletes only: delete the key only if it has this revision.
     pub if_revision: Option<Revision>,
+    /// Lets a write on the condition of a key's revision replace all siblings of that key. Set it if the write merges
+    /// them. Otherwise it fails with reason `TOO_MANY_SIBLINGS` if there are any, and first reads the key, unless this
+    /// client has just read that revision. A retry with `request_id` is not checked again.
+    pub replace_siblings: bool,
     /// At eventual levels, the causal context from the receipt of a read of the key. The write
     /// replaces the values that it covers. `None` replaces the values that the coordinator sees; an
     /// empty context replaces nothing.

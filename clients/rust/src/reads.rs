@@ -52,7 +52,10 @@ impl Client {
             with_lease,
         });
         match self.run(request, CallOptions::read(options.timeout)).await? {
-            Response::Get(response) => Ok(response),
+            Response::Get(response) => {
+                self.shared.single_values.record(&self.keyspace, &response);
+                Ok(response)
+            }
             _ => Err(ClientError::malformed("a get response")),
         }
     }

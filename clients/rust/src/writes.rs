@@ -104,7 +104,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put); reason `COMPARE_FAILED` if the revision differs.
+    /// As [`put`](Self::put); reason `COMPARE_FAILED` if the revision differs, and `TOO_MANY_SIBLINGS` as
+    /// [`replace_siblings`](WriteOptions::replace_siblings) describes.
     pub async fn delete_with(
         &self,
         key: impl Into<Bytes>,
@@ -112,7 +113,9 @@ impl Client {
     ) -> Result<Deleted, ClientError> {
         let mut request = self.delete_request(key.into(), &options)?;
         request.if_revision = options.if_revision.unwrap_or(Revision::ZERO).0;
-        self.run_delete(request, &options).await
+        let replaced = options.if_revision.map(|revision| (request.key.clone(), revision));
+        let call = self.refuse_siblings(Vec::from_iter(replaced), &options).await?;
+        self.run_delete(request, call).await
     }
 
     fn delete_request(
@@ -132,9 +135,9 @@ impl Client {
     async fn run_delete(
         &self,
         request: v1::DeleteRequest,
-        options: &WriteOptions,
+        call: CallOptions,
     ) -> Result<Deleted, ClientError> {
-        match self.run(Request::Delete(request), CallOptions::write(options)).await? {
+        match self.run(Request::Delete(request), call).await? {
             Response::Delete(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a delete response")),
         }
@@ -157,8 +160,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put). A failed condition is not an error; it returns
-    /// [`CasOutcome::Refused`].
+    /// As [`put`](Self::put); reason `TOO_MANY_SIBLINGS` as [`replace_siblings`](WriteOptions::replace_siblings)
+    /// describes. A failed condition is not an error; it returns [`CasOutcome::Refused`].
     pub async fn compare_and_set(
         &self,
         key: impl Into<Bytes>,
@@ -177,6 +180,7 @@ impl Client {
         options: WriteOptions,
         expiry: Expiry,
     ) -> Result<CasOutcome, ClientError> {
+        let replaced = Vec::from_iter(expect.version_of(&key));
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: self.keyspace.to_string(),
             key,
@@ -189,7 +193,8 @@ impl Client {
             request_id: None,
             lease: options.lease.map_or(0, |id| id.0),
         });
-        match self.run(request, CallOptions::write(&options)).await? {
+        let call = self.refuse_siblings(replaced, &options).await?;
+        match self.run(request, call).await? {
             Response::CompareAndSet(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a compare-and-set response")),
         }
@@ -200,8 +205,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put).
+    /// As [`compare_and_set`](Self::compare_and_set).
     pub async fn txn(&self, txn: Txn, options: WriteOptions) -> Result<TxnOutcome, ClientError> {
+        let replaced = txn.replaced_versions();
         let (then_effect, otherwise_effect) = (effect_of(&txn.then), effect_of(&txn.otherwise));
         let compare = txn.compare.into_iter().map(|compare| v1::Compare {
             key: compare.key,
@@ -215,7 +221,8 @@ impl Client {
             consistency: options.consistency()?,
             request_id: None,
         });
-        match self.run(request, CallOptions::write(&options)).await? {
+        let call = self.refuse_siblings(replaced, &options).await?;
+        match self.run(request, call).await? {
             Response::Txn(response) if response.succeeded => txn_outcome(response, then_effect),
             Response::Txn(response) => txn_outcome(response, otherwise_effect),
             _ => Err(ClientError::malformed("a transaction response")),
@@ -317,7 +324,7 @@ impl PrefixDelete {
         let mut request = self.client.delete_request(self.prefix.clone(), &self.options)?;
         request.prefix = true;
         request.page_token = self.page_token.clone();
-        let step = self.client.run_delete(request, &self.options).await?;
+        let step = self.client.run_delete(request, CallOptions::write(&self.options)).await?;
         self.deleted += step.deleted;
         self.page_token = step.next_page_token.clone();
         self.done = self.page_token.is_empty();

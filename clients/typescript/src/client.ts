@@ -23,6 +23,7 @@ import { type ConnectOptions, checkKeyspace, readOptions } from "./options.js";
 import { type ConsistencySchema, type GetResponse, Kv } from "./proto/quorate/v1/kv_pb.js";
 import { type Merge, readModifyWrite, type ReadModifyWriteOptions, type Store } from "./read-modify-write.js";
 import { Scan } from "./scan.js";
+import { refuseSiblings, type Replaced, replacedBy } from "./siblings.js";
 import { encodeMatch, type Match } from "./terms.js";
 import {
   encodeExpected,
@@ -90,14 +91,24 @@ export interface PutOptions extends WriteOptions, TtlOptions {
 /** The time to live counts from now. It defaults to the keyspace's TTL, which must then exist. */
 export type TouchOptions = WriteOptions & TtlOptions;
 
-export interface DeleteOptions extends WriteOptions {
+/** Options of a write that can have the condition of a revision. */
+export interface ConditionalOptions extends WriteOptions {
+  /**
+   * Let a write on the condition of a key's revision replace all siblings of that key. Set it if the write merges them.
+   * Otherwise the write rejects with the reason `TOO_MANY_SIBLINGS` if there are any, and first reads the key, unless
+   * this client has just read that revision.
+   */
+  replaceSiblings?: boolean;
+}
+
+export interface DeleteOptions extends ConditionalOptions {
   /** Delete only if the key has this revision, otherwise fail with the reason `COMPARE_FAILED`. */
   ifRevision?: bigint;
   /** See `PutOptions`. */
   context?: Uint8Array;
 }
 
-export type CompareAndSetOptions = Omit<PutOptions, "context"> & Expected;
+export type CompareAndSetOptions = Omit<PutOptions, "context"> & ConditionalOptions & Expected;
 
 export interface ScanOptions extends RequestOptions {
   /** The first key of the range (inclusive). Use it instead of a prefix. */
@@ -121,7 +132,7 @@ export interface QueryOptions extends Omit<ScanOptions, "start" | "end" | "rever
   prefix?: Data;
 }
 
-export type TransactionOptions = Omit<WriteOptions, "fence">;
+export type TransactionOptions = Omit<ConditionalOptions, "fence">;
 
 /** The time to live applies to the parts that an update adds. An existing counter keeps its expiry. */
 export type UpdateOptions = RequestOptions & TtlOptions & Pick<PutOptions, "context">;
@@ -149,7 +160,9 @@ abstract class Operations {
 
   /** Reads a key. The result has no value if the key does not exist. */
   async get(key: Data, options: GetOptions = {}): Promise<Got> {
-    return new Got(await this.#read(key, { ...options, level: options.level ?? this.levelOfReads }));
+    const response = await this.#read(key, { ...options, level: options.level ?? this.levelOfReads });
+    this.link.singleValues.record(this.keyspaceName, key, response);
+    return new Got(response);
   }
 
   /** Writes a key. */
@@ -201,7 +214,8 @@ abstract class Operations {
       requestId: options.requestId,
       consistency: this.consistency(options.level, options),
     };
-    const { deleted, revision, receipt } = await this.run(Kv.method.delete, request, options);
+    const call = await this.#refuseSiblings([{ key, revision: options.ifRevision }], options);
+    const { deleted, revision, receipt } = await this.run(Kv.method.delete, request, call);
     return { deleted: deleted > 0n, revision, receipt: readReceipt(receipt) };
   }
 
@@ -226,7 +240,9 @@ abstract class Operations {
       requestId: options.requestId,
       consistency: this.consistency(options.level, options),
     };
-    const { succeeded, revision, current, receipt } = await this.run(Kv.method.compareAndSet, request, options);
+    const expected = "revision" in options ? options.revision : undefined;
+    const call = await this.#refuseSiblings([{ key, revision: expected }], options);
+    const { succeeded, revision, current, receipt } = await this.run(Kv.method.compareAndSet, request, call);
     return { succeeded, revision, current: current && new Entry(current), receipt: readReceipt(receipt) };
   }
 
@@ -324,7 +340,8 @@ abstract class Operations {
       requestId: options.requestId,
       consistency: this.consistency(options.level),
     };
-    return readTransaction(transaction, await this.run(Kv.method.txn, request, options));
+    const call = await this.#refuseSiblings(replacedBy(transaction), options);
+    return readTransaction(transaction, await this.run(Kv.method.txn, request, call));
   }
 
   /**
@@ -344,6 +361,25 @@ abstract class Operations {
     };
     const { typed, receipt } = await this.run(Kv.method.update, request, options);
     return { typed: readTyped(typed) ?? new Typed({}), receipt: readReceipt(receipt) };
+  }
+
+  /** Rejects if a write would replace siblings, and otherwise returns the options to send it in the remaining time. */
+  async #refuseSiblings(replaced: Replaced[], options: ConditionalOptions): Promise<RequestOptions> {
+    // The first attempt of a retried write has passed the check, and a failed read would hide its effect.
+    if (options.replaceSiblings || options.requestId) return options;
+    const { keyspaceName: keyspace, link } = this;
+    const call = { signal: options.signal, timeout: options.timeout ?? link.settings.timeout };
+    const deadline = performance.now() + call.timeout;
+    for (const version of replaced) {
+      if (!version.revision || link.singleValues.has(keyspace, version)) continue;
+      const request = { keyspace, key: data(version.key, "key"), consistency: { noSession: true } };
+      const read = await link.run(Kv.method.get, request, call);
+      refuseSiblings(version, read);
+      call.timeout = Math.max(1, deadline - performance.now());
+      // Only a strong keyspace, which has no siblings, returns no context.
+      if (!read.receipt?.context.length) break;
+    }
+    return call;
   }
 
   #read(key: Data, options: GetOptions, withLease = false): Promise<GetResponse> {

@@ -5,6 +5,7 @@ export {
   type Client,
   type CompareAndSetOptions,
   connect,
+  type ConditionalOptions,
   type DeleteOptions,
   type GetOptions,
   type ListOptions,

@@ -21,6 +21,7 @@ import { Prober } from "./prober.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
 import { RangesRequestSchema, RangesResponseSchema, StatusResponseSchema } from "./proto/topology_pb.js";
 import { type Destination, REFRESH_TIMEOUT_MS } from "./routing.js";
+import { SingleValues } from "./siblings.js";
 import { Transport } from "./transport.js";
 
 export type RpcResponse<O extends DescMessage> = MessageShape<O> & { receipt?: Receipt };
@@ -32,6 +33,7 @@ const IDENTIFY_MS = 30_000;
 export class Link {
   readonly transport: Transport;
   readonly shared: SharedState;
+  readonly singleValues = new SingleValues();
   readonly #prober: Prober;
   #identifiedAt = -Infinity;
 

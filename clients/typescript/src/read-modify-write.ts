@@ -47,7 +47,7 @@ export async function readModifyWrite(
     if (!isAtomic(response, level)) return store.put(value, { ...write, context: got.receipt.context }, expiresAt);
 
     const expected = response.found ? { revision: got.revision } : { absent: true as const };
-    const swapping = store.compareAndSet(value, { ...write, ...expected }, expiresAt);
+    const swapping = store.compareAndSet(value, { ...write, ...expected, replaceSiblings: true }, expiresAt);
     const swapped = await swapping.catch((error: QuorateError) => {
       // The key's lease has ended in another range, and its value is about to be removed.
       if (lease !== undefined || error.reason !== "LEASE_NOT_FOUND" || error.effect !== "none") throw error;

@@ -9,7 +9,7 @@ use quorate_jepsen::{Model, Options};
 use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
-use crate::requests::{list, problem, write_with_any_id};
+use crate::requests::{list, problem, without_read, write_with_any_id};
 use crate::{Caller, Keys, Random, Response, Workload, name};
 
 const RANDOM_NODE_PERCENT: usize = 15;
@@ -98,7 +98,7 @@ async fn transact(
     for (key, value) in changed {
         txn = txn.then(Operation::put(name(key), value));
     }
-    let done = client.txn(txn, options).await?;
+    let done = client.txn(txn, without_read(options)).await?;
     Ok(Response::done_if(done.succeeded, Json::Array(completed)))
 }
 

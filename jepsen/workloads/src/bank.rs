@@ -9,6 +9,7 @@ use quorate_jepsen::{Model, Options};
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
+use crate::requests::without_read;
 use crate::{Caller, Random, Response, Workload, number, problem};
 
 const RANDOM_NODE_PERCENT: usize = 15;
@@ -108,9 +109,9 @@ async fn transfer(
             then: txn.then.split_off(1),
             ..Txn::default()
         };
-        client.txn(credit, WriteOptions::default()).await?;
+        client.txn(credit, without_read(WriteOptions::default())).await?;
     }
-    let done = client.txn(txn, WriteOptions::default()).await?;
+    let done = client.txn(txn, without_read(WriteOptions::default())).await?;
     Ok(Response::done_if(done.succeeded, value))
 }
 

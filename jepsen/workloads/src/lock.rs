@@ -12,7 +12,7 @@ use quorate_types::{Level, Revision};
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
-use crate::requests::{list, number, problem, read_at, write_with_any_id};
+use crate::requests::{list, number, problem, read_at, without_read, write_with_any_id};
 use crate::set::model_without_stale_reads;
 use crate::{Caller, Keys, Response, Workload};
 
@@ -90,7 +90,8 @@ pub struct Lock {
 
 /// Sets the lease's end if the lock is as expected, and returns the lock's new revision.
 async fn set_lock(client: &Client, expect: Expect, until_ms: i64) -> Option<Revision> {
-    let set = client.compare_and_set(LOCK, expect, until_ms.to_string(), WriteOptions::default());
+    let options = without_read(WriteOptions::default());
+    let set = client.compare_and_set(LOCK, expect, until_ms.to_string(), options);
     match set.await.ok()? {
         CasOutcome::Done(written) => Some(written.revision),
         CasOutcome::Refused { .. } => None,

@@ -52,6 +52,11 @@ pub(crate) fn write_at(ladder: impl Into<Ladder>) -> WriteOptions {
     WriteOptions { ladder: Some(ladder.into()), ..WriteOptions::default() }
 }
 
+/// The options of a write that the client sends without first reading its keys, which the history would not show.
+pub(crate) fn without_read(options: WriteOptions) -> WriteOptions {
+    WriteOptions { replace_siblings: true, ..options }
+}
+
 /// Like [`write_at`], but half the writes that will not be retried leave their request ID to the gateway.
 pub(crate) fn write_with_any_id(caller: &mut Caller, level: Level) -> WriteOptions {
     WriteOptions {

@@ -32,6 +32,9 @@ pub(in crate::cli) struct CasArgs {
     value: ValueArgs,
     #[command(flatten)]
     expected: ExpectArgs,
+    /// With --revision: the value merges all siblings of the key, and replaces them [default: fail if it has any]
+    #[arg(long, conflicts_with_all = ["absent", "expect"])]
+    replace_siblings: bool,
     /// Time to live of the key [default: the keyspace's TTL]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
@@ -76,8 +79,13 @@ impl ExpectArgs {
 pub(in crate::cli) async fn run(args: CasArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let options =
-        WriteOptions { ttl: args.ttl, lease: args.lease, fence: args.fence, ..args.level.write()? };
+    let options = WriteOptions {
+        ttl: args.ttl,
+        lease: args.lease,
+        fence: args.fence,
+        replace_siblings: args.replace_siblings,
+        ..args.level.write()?
+    };
     let (expected, value) = (args.expected.state(), args.value.read()?);
     let outcome = if args.keep_ttl {
         client.compare_and_set_keeping_ttl(key.clone(), expected, value, options).await?

@@ -36,6 +36,9 @@ pub(in crate::cli) struct DeleteArgs {
     /// Delete only if the key has this revision
     #[arg(long, value_name = "REVISION", conflicts_with = "prefix")]
     revision: Option<u64>,
+    /// With --revision: delete all siblings of the key [default: fail if it has any]
+    #[arg(long, requires = "revision")]
+    replace_siblings: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -98,8 +101,11 @@ async fn delete_keys(
     let mut total = 0;
     for key in &args.keys {
         let key = input::argument(key);
-        let options =
-            WriteOptions { if_revision: args.revision.map(Revision), ..args.consistency.write()? };
+        let options = WriteOptions {
+            if_revision: args.revision.map(Revision),
+            replace_siblings: args.replace_siblings,
+            ..args.consistency.write()?
+        };
         let deleted = client.delete_with(key.clone(), options).await?;
         args.consistency.save_state(&deleted.receipt, output)?;
         total += deleted.deleted;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_client::{Compare, Expect, Operation, Txn, TxnOutcome};
+use quorate_client::{Compare, Expect, Operation, Txn, TxnOutcome, WriteOptions};
 use quorate_documents::read_json;
 use quorate_transfer::{display_key, field};
 use quorate_types::{LeaseId, Revision, parse_duration};
@@ -39,6 +39,9 @@ branch was executed."#)]
 pub(in crate::cli) struct TxnArgs {
     /// JSON file with the transaction; `-` for standard input
     file: PathBuf,
+    /// Replace all siblings of the keys that are compared by revision and written [default: fail if one has any]
+    #[arg(long)]
+    replace_siblings: bool,
     #[command(flatten)]
     level: LevelArgs,
 }
@@ -174,7 +177,8 @@ pub(in crate::cli) async fn run(args: TxnArgs, session: Session) -> Result<(), C
             "`quorate txn --help` shows the format",
         )
     })?;
-    let outcome = client.txn(txn, args.level.write()?).await?;
+    let options = WriteOptions { replace_siblings: args.replace_siblings, ..args.level.write()? };
+    let outcome = client.txn(txn, options).await?;
     args.level.save_token(&outcome.receipt)?;
     print(&mut output, &outcome)?;
     output.flush()?;

@@ -13,7 +13,9 @@ def append(item):
     return lambda values: b"".join(sorted(values)) + item
 
 
-@pytest.mark.parametrize("level", ["eventual:quorum", "linearizable@5s > eventual:one", "eventual:all,strict,memory"])
+@pytest.mark.parametrize(
+    "level", ["eventual:quorum", "linearizable@5s > eventual:one", "eventual:all,strict,memory"]
+)
 async def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, level):
     key = f"merging/{level}"
 

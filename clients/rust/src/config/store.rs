@@ -374,6 +374,8 @@ impl Config {
         }
         let options = WriteOptions {
             ladder: Some(Ladder::from(Level::Linearizable)),
+            // A step overwrites the keys that it changes.
+            replace_siblings: true,
             ..WriteOptions::default()
         };
         let done = self.client.txn(txn, options).await.map_err(|error| {

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate_client::{Client, ClientError, Entry, Request, WriteOptions};
+use quorate_client::{Client, ClientError, Entry, Expect, Request, WriteOptions};
 use quorate_proto::v1;
 use quorate_types::{Effect, Reason};
 
@@ -96,4 +96,23 @@ async fn an_error_of_the_merge_writes_nothing() {
     let error = client.try_read_modify_write("k", at("eventual:one"), fail).await.unwrap_err();
     assert_eq!(error.to_string(), "invalid cart");
     assert_eq!(cluster.applied("k"), 0);
+}
+
+#[tokio::test]
+async fn only_an_unknown_revision_costs_a_read() {
+    let cluster = Cluster::start(1);
+    let client = strong(&cluster);
+    let reads = || {
+        let received = cluster.received();
+        received.iter().filter(|it| matches!(it.request, Request::Get(_))).count()
+    };
+    let swap = async |revision| {
+        let expect = Expect::Revision(revision);
+        client.compare_and_set("k", expect, "new", WriteOptions::default()).await.unwrap();
+    };
+    client.put("k", "v").await.unwrap();
+    swap(client.get("k").await.unwrap().entry.unwrap().revision).await;
+    assert_eq!(reads(), 1);
+    swap(client.put("k", "v").await.unwrap().revision).await;
+    assert_eq!(reads(), 2);
 }

@@ -20,6 +20,7 @@ from .._options import Options
 from .._proto import topology_pb2 as topology
 from .._request_ids import ClusterClock
 from .._routing import REFRESH_TIMEOUT_SECONDS, Attempt
+from .._siblings import SingleValues
 from . import _io
 from ._liveness import Liveness
 from ._probes import Prober
@@ -42,6 +43,7 @@ class Link:
     def __init__(self, options: Options) -> None:
         self.options = options
         self.is_closed = False
+        self.single_values = SingleValues()
         self._cluster_clock = ClusterClock()  # A forked child inherits its offset.
         self._by_process: dict[Process, tuple[_io.Transport, SharedState, Prober]] = {}
 

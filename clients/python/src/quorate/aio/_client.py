@@ -34,6 +34,7 @@ from .._responses import (
     WatchPosition,
     Written,
 )
+from .._siblings import Conditional, refuse_siblings, replaced_versions
 from .._terms import Match, spans
 from .._watch_state import WatchState
 from . import _io
@@ -137,7 +138,9 @@ class Operations:
             at_revision=at or 0,
             consistency=self._consistency(level or self._read_level, fence, best_available),
         )
-        return responses.got(name, await self._run(request, timeout))
+        response: kv.GetResponse = await self._run(request, timeout)
+        self._link.single_values.record(self._keyspace, name, response)
+        return responses.got(name, response)
 
     async def put(
         self,
@@ -209,6 +212,7 @@ class Operations:
         *,
         level: str | None = None,
         if_revision: int | None = None,
+        replace_siblings: bool = False,
         context: bytes | None = None,
         fence: bool = False,
         timeout: float | None = None,
@@ -218,6 +222,7 @@ class Operations:
 
         if_revision: delete only if the key has this revision, otherwise raise ServerError with the reason
             `COMPARE_FAILED`.
+        replace_siblings: see `cas`.
         context, request_id: see `put`.
         """
         request = kv.DeleteRequest(
@@ -227,6 +232,8 @@ class Operations:
             context=context,
             consistency=self._consistency(level, fence),
         )
+        if not (replace_siblings or request_id):
+            timeout = await self._refuse_siblings(request, timeout)
         response: kv.DeleteResponse = await self._run(request, timeout, request_id)
         return Deleted(response.deleted, response.revision, responses.receipt(response.receipt))
 
@@ -347,6 +354,7 @@ class Operations:
         expect: Data | None = None,
         revision: int | None = None,
         absent: bool = False,
+        replace_siblings: bool = False,
         level: str | None = None,
         ttl: float | None = None,
         keep_ttl: bool = False,
@@ -359,6 +367,9 @@ class Operations:
 
         Set exactly one of the three. If the comparison fails, the result is falsy and has the current entry.
 
+        replace_siblings: with a revision, replace all siblings of the key. Set it if `value` merges them.
+            Otherwise the write raises ServerError with the reason `TOO_MANY_SIBLINGS` if there are any, and
+            first reads the key, unless this client has just read that revision.
         ttl, keep_ttl, lease, request_id: see `put`.
         """
         request = kv.CompareAndSetRequest(
@@ -371,6 +382,8 @@ class Operations:
             lease=_lease_id(lease),
             consistency=self._consistency(level, fence),
         )
+        if not (replace_siblings or request_id):
+            timeout = await self._refuse_siblings(request, timeout)
         response: kv.CompareAndSetResponse = await self._run(request, timeout, request_id)
         current = responses.entry(response.current) if response.HasField("current") else None
         return Swapped(response.succeeded, response.revision, current, responses.receipt(response.receipt))
@@ -381,6 +394,7 @@ class Operations:
         then: Iterable[Put | Delete | Get] = (),
         otherwise: Iterable[Put | Delete | Get] = (),
         *,
+        replace_siblings: bool = False,
         level: str | None = None,
         timeout: float | None = None,
         request_id: RequestId | None = None,
@@ -388,6 +402,8 @@ class Operations:
         """Atomically executes `then` if all conditions hold, and `otherwise` if not.
 
         The result is truthy if the conditions held. Without conditions, this is an atomic multi-key write.
+
+        replace_siblings: as in `cas`, for the keys that are compared by revision and written by `then`.
         """
         request = kv.TxnRequest(
             keyspace=self._keyspace,
@@ -396,6 +412,8 @@ class Operations:
             otherwise=map(operations.operation, otherwise),
             consistency=self._consistency(level),
         )
+        if not (replace_siblings or request_id):
+            timeout = await self._refuse_siblings(request, timeout)
         return responses.transaction_result(request, await self._run(request, timeout, request_id))
 
     async def history(
@@ -545,6 +563,24 @@ class Operations:
         )
         response: kv.UpdateResponse = await self._run(request, timeout)
         return Updated(responses.typed(response.typed), responses.receipt(response.receipt))
+
+    async def _refuse_siblings(self, request: Conditional, timeout: float | None) -> float | None:
+        """Raises if a write would replace siblings, and otherwise returns the rest of the timeout.
+
+        A retried write must skip this: its first attempt has passed, and a failed read would hide its effect.
+        """
+        until = time.monotonic() + (self._link.options.timeout if timeout is None else timeout)
+        for key, revision in replaced_versions(request):
+            if self._link.single_values.contains(self._keyspace, key, revision):
+                continue
+            get = kv.GetRequest(keyspace=self._keyspace, key=key, consistency=sessionless(None))
+            read: kv.GetResponse = await self._link.run(get, timeout)
+            refuse_siblings(key, revision, read)
+            timeout = max(until - time.monotonic(), 0.001)
+            # Only a strong keyspace, which has no siblings, returns no context.
+            if not read.receipt.context:
+                break
+        return timeout
 
     def _consistency(
         self, level: str | None, fence: bool = False, best_available: bool = False

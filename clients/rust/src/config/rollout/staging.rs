@@ -374,7 +374,11 @@ impl Config {
     /// Runs a transaction, and returns whether its conditions held.
     #[boxed_future]
     pub(super) async fn try_commit(&self, txn: Txn) -> Result<bool, ClientError> {
-        let options = WriteOptions { ladder: linearizable().ladder, ..WriteOptions::default() };
+        let options = WriteOptions {
+            ladder: linearizable().ladder,
+            replace_siblings: true,
+            ..WriteOptions::default()
+        };
         Ok(self.client.txn(txn, options).await?.succeeded)
     }
 }
