@@ -33,6 +33,7 @@ const LOG_TAIL_BYTES: usize = 6000;
 pub struct Cluster {
     nodes: Vec<Node>,
     dir: TempDir,
+    name: &'static str,
     fault: Option<&'static str>,
     /// Directory with the client certificates, or `None` to connect without TLS.
     certs: Option<PathBuf>,
@@ -79,7 +80,14 @@ impl Cluster {
     /// Creates a cluster without nodes.
     pub fn empty() -> Cluster {
         record_panics();
-        Cluster { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), fault: None, certs: None }
+        let dir = tempfile::tempdir().unwrap();
+        Cluster { nodes: Vec::new(), dir, name: "test", fault: None, certs: None }
+    }
+
+    /// Sets the cluster name of the nodes that are added later. It must match that of their directories.
+    pub fn named(mut self, name: &'static str) -> Cluster {
+        self.name = name;
+        self
     }
 
     /// Starts a second cluster for the same test, and waits until it serves.
@@ -126,7 +134,7 @@ impl Cluster {
             format!("--dir={}", dir.display()),
             format!("--listen={listen}"),
             format!("--http-listen={http}"),
-            "--cluster=test".to_owned(),
+            format!("--cluster={}", self.name),
         ];
         arguments.extend(extra_args);
         let log = self.dir.path().join(format!("node-{id}.log"));

@@ -43,7 +43,8 @@ fn a_shape_allows_new_fields_but_not_missing_or_retyped_ones() {
 
 #[tokio::test]
 async fn a_script_for_release_6_prints_the_same() {
-    let ran = run_script("release-6/program", &start_quorate(3).await).await;
+    let cluster = start_quorate(3).await;
+    let ran = run_script("release-6/program", &cluster).await;
     let (output, expected) = (ran.text(), include_str!("release-6/program.txt"));
     for (number, (line, expected)) in (1..).zip(output.lines().zip(expected.lines())) {
         let matches = if expected.starts_with('{') {
