@@ -170,7 +170,10 @@ impl Inner {
 
     /// A send error is ignored: the failure detector notices unreachable peers.
     pub(super) fn send_heartbeat(&self, to: NodeId) {
-        let _ = self.calls.notify(to, Class::Consensus, 0, Body::Beat(self.heartbeat_for(to)));
+        // A peer that is ignored must consider this node down, or it would wait for its responses.
+        if !self.peers.runs_outdated_release(to) {
+            let _ = self.calls.notify(to, Class::Consensus, 0, Body::Beat(self.heartbeat_for(to)));
+        }
     }
 
     fn handle_envelope(&self, from: NodeId, envelope: wire::Envelope) {

@@ -7,10 +7,18 @@ use quorate_cluster::version::{ClusterVersion, OLDEST_VERSION};
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
+use tokio::time::Instant;
 
 use crate::node::catalog::is_other_cluster;
 use crate::node::peers::Peers;
-use crate::node::peers::processes::{Admission, Evidence, Processes};
+use crate::node::peers::processes::{Admission, EVIDENCE_AGE_MAX, Evidence, Processes};
+
+/// A process whose release is older than the previous one.
+pub(super) struct OutdatedProcess {
+    incarnation: u64,
+    /// When its last heartbeat arrived.
+    heard_at: Instant,
+}
 
 impl Peers {
     /// Decides whether a process speaks for the node `from`, given its next message if that is a heartbeat.
@@ -51,21 +59,28 @@ impl Peers {
         heartbeat: Option<&wire::NodeBeat>,
     ) -> bool {
         let mut outdated = self.outdated.lock();
+        let is_known = outdated.get(&from).is_some_and(|it| it.incarnation == incarnation);
         let Some(version) = heartbeat.map(|it| ClusterVersion(it.version)) else {
             // The releases without an incarnation do not start a connection with a heartbeat.
-            return incarnation == 0 || outdated.get(&from) == Some(&incarnation);
+            return incarnation == 0 || is_known;
         };
         if version >= OLDEST_VERSION {
             outdated.remove(&from);
             return false;
         }
-        if outdated.insert(from, incarnation) != Some(incarnation) {
+        outdated.insert(from, OutdatedProcess { incarnation, heard_at: Instant::now() });
+        if !is_known {
             tracing::warn!(
                 "ignoring node {from}: its binary supports cluster version {version}, and this one needs at least \
                  {OLDEST_VERSION}; start it with this release"
             );
         }
         true
+    }
+
+    /// Whether a peer currently runs a release older than the previous one.
+    pub(crate) fn runs_outdated_release(&self, peer: NodeId) -> bool {
+        self.outdated.lock().get(&peer).is_some_and(|it| it.heard_at.elapsed() < EVIDENCE_AGE_MAX)
     }
 
     /// This node's uptime when it sent the heartbeat that `heartbeat` echoes.

@@ -30,6 +30,7 @@ use crate::consensus::pace::RoundTrips;
 use crate::consensus::sync_times::SyncTimes;
 use crate::node::catalog::CatalogStore;
 use crate::node::disk_health::DiskHealth;
+use crate::node::peers::admission::OutdatedProcess;
 use crate::node::peers::connectivity::PeerReports;
 use crate::node::peers::heartbeats::PeerState;
 pub(crate) use crate::node::peers::processes::Admission;
@@ -55,8 +56,8 @@ pub(crate) struct Peers {
     detector: Mutex<FailureDetector>,
     states: Mutex<BTreeMap<NodeId, PeerState>>,
     processes: Mutex<BTreeMap<NodeId, Processes>>,
-    /// The incarnation of each peer whose release is too old for this one.
-    outdated: Mutex<BTreeMap<NodeId, u64>>,
+    /// The peers whose release is too old for this one.
+    outdated: Mutex<BTreeMap<NodeId, OutdatedProcess>>,
     /// Set once a majority has checked this node's disk.
     confirmed: OnceLock<()>,
     reports: PeerReports,

@@ -16,8 +16,8 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// A process must have had its ID for this long before it may announce another address. Any node that still hears the
 /// original has rejected it by then.
 const MOVE_DELAY: Duration = Duration::from_secs(2);
-/// A peer counts as responding, or as replaced by another cluster, for this long after the last evidence.
-const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
+/// A peer counts as responding, as outdated, or as replaced by another cluster, for this long after the last evidence.
+pub(super) const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of other processes that are remembered for an ID.
 const CONTENDERS_MAX: usize = 8;
 
