@@ -12,7 +12,6 @@ use quorate_types::stable_hash::fnv1a;
 pub(super) const PAGE_BYTES: usize = 4096;
 const PAGE_HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
-const ELEMENTS_MAX: usize = u16::MAX as usize;
 
 const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
@@ -96,6 +95,9 @@ impl<W: Write + Seek> BoltWriter<W> {
     }
 
     /// Writes the pages of one tree level. Returns the first key and the page number of each.
+    ///
+    /// A branch gets at least two children, even if they overflow its page: bbolt merges a page that has become
+    /// too small with a sibling, and panics if there is none. A level of branches therefore needs two rows or more.
     fn level(
         &mut self,
         kind: u16,
@@ -103,10 +105,14 @@ impl<W: Write + Seek> BoltWriter<W> {
     ) -> io::Result<Vec<Element>> {
         let (mut parents, mut page) = (Vec::new(), Vec::new());
         let mut bytes = PAGE_HEADER_BYTES;
-        for row in rows {
+        let mut rows = rows.peekable();
+        while let Some(row) = rows.next() {
             let row = row?;
-            let is_full = bytes + row.bytes() > PAGE_BYTES || page.len() == ELEMENTS_MAX;
-            if is_full && !page.is_empty() {
+            let may_start_page = match kind {
+                BRANCH => page.len() >= 2 && rows.peek().is_some(),
+                _ => !page.is_empty(),
+            };
+            if may_start_page && bytes + row.bytes() > PAGE_BYTES {
                 parents.push(self.page_and_key(kind, &page)?);
                 page.clear();
                 bytes = PAGE_HEADER_BYTES;
@@ -200,55 +206,157 @@ mod tests {
 
     use super::*;
 
+    type Row = (Vec<u8>, Vec<u8>);
+
     fn word(file: &[u8], at: usize) -> u64 {
         u64::from_le_bytes(file[at..at + 8].try_into().unwrap())
     }
 
-    /// Reads all rows in the subtree of a page, as bbolt does.
-    fn rows(file: &[u8], page: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let page = &file[page as usize * PAGE_BYTES..];
-        let short = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
-        let part = |at: usize| u32::from_le_bytes(page[at..at + 4].try_into().unwrap()) as usize;
-        let mut found = Vec::new();
-        for at in (0..usize::from(short(10))).map(|at| PAGE_HEADER_BYTES + at * ELEMENT_BYTES) {
-            if short(8) == BRANCH {
-                let below = rows(file, word(page, at + 8));
-                let key = at + part(at);
-                assert_eq!(below[0].0, page[key..key + part(at + 4)]);
-                found.extend(below);
-            } else {
-                let key = at + part(at + 4);
-                let value = key + part(at + 8);
-                found
-                    .push((page[key..value].to_vec(), page[value..value + part(at + 12)].to_vec()));
-            }
-        }
-        found
+    fn half_word(file: &[u8], at: usize) -> usize {
+        u32::from_le_bytes(file[at..at + 4].try_into().unwrap()) as usize
     }
 
-    fn check(count: u32, value_bytes: usize) {
-        let wanted: Vec<_> =
-            (0..count).map(|at| (at.to_be_bytes().to_vec(), vec![at as u8; value_bytes])).collect();
+    /// Reads a file, and asserts the invariants on which bbolt relies.
+    struct Checker<'a> {
+        file: &'a [u8],
+        /// Whether each page has been reached.
+        is_used: Vec<bool>,
+    }
+
+    impl<'a> Checker<'a> {
+        /// Returns a page's kind, its number of elements, and its bytes including the overflow.
+        fn page(&mut self, id: u64) -> (u16, usize, &'a [u8]) {
+            let (file, first) = (self.file, id as usize);
+            let page = &file[first * PAGE_BYTES..];
+            assert_eq!(word(page, 0), id);
+            let pages = 1 + half_word(page, 12);
+            for is_used in &mut self.is_used[first..first + pages] {
+                assert!(!*is_used, "page {id} overlaps another, or has two parents");
+                *is_used = true;
+            }
+            let short = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
+            (short(8), usize::from(short(10)), &page[..pages * PAGE_BYTES])
+        }
+
+        /// Appends the rows of a subtree, whose flags must be `flags`. Returns its height.
+        fn tree(&mut self, id: u64, flags: u32, rows: &mut Vec<Row>) -> usize {
+            let (kind, count, page) = self.page(id);
+            let elements = (0..count).map(|index| PAGE_HEADER_BYTES + index * ELEMENT_BYTES);
+            if kind == LEAF {
+                for at in elements {
+                    assert_eq!(half_word(page, at), flags as usize);
+                    let key = at + half_word(page, at + 4);
+                    let value = key + half_word(page, at + 8);
+                    let end = value + half_word(page, at + 12);
+                    rows.push((page[key..value].to_vec(), page[value..end].to_vec()));
+                }
+                return 1;
+            }
+            assert_eq!(kind, BRANCH);
+            assert!(count >= 2, "the branch {id} has {count} children");
+            let mut heights = Vec::new();
+            for at in elements {
+                let first = rows.len();
+                heights.push(self.tree(word(page, at + 8), flags, rows));
+                let (first_key, _) = rows.get(first).expect("only a root can be empty");
+                let key = at + half_word(page, at);
+                assert_eq!(first_key[..], page[key..key + half_word(page, at + 4)]);
+            }
+            assert!(heights.iter().all(|height| *height == heights[0]), "{heights:?}");
+            heights[0] + 1
+        }
+
+        /// Checks the meta pages and the freelist. Returns the page of the root bucket.
+        fn root(&mut self) -> u64 {
+            let roots = [0, 1].map(|id| {
+                let (kind, _, page) = self.page(id);
+                let meta = &page[PAGE_HEADER_BYTES..];
+                assert_eq!(kind, META);
+                assert_eq!([0, 4, 8].map(|at| half_word(meta, at)), [0xED0C_DAED, 2, PAGE_BYTES]);
+                assert_eq!(word(meta, 32), FREE_LIST_PAGE);
+                assert_eq!(word(meta, 40) as usize * PAGE_BYTES, self.file.len());
+                assert_eq!(word(meta, 56), fnv1a(&meta[..56]));
+                word(meta, 16)
+            });
+            let (kind, count, _) = self.page(FREE_LIST_PAGE);
+            assert_eq!((kind, count), (FREE_LIST, 0));
+            assert_eq!(roots[0], roots[1]);
+            roots[0]
+        }
+    }
+
+    /// Returns sorted rows. `sizes` maps an index to the bytes of its key, at least 4, and of its value.
+    fn sorted_rows(count: u32, sizes: impl Fn(u32) -> (usize, usize)) -> Vec<Row> {
+        let rows = (0..count).map(|index| {
+            let (key_bytes, value_bytes) = sizes(index);
+            let mut key = vec![0; key_bytes];
+            key[..4].copy_from_slice(&index.to_be_bytes());
+            (key, vec![index as u8; value_bytes])
+        });
+        rows.collect()
+    }
+
+    /// Writes a file with these rows and checks it. Returns the height of their tree.
+    fn check(wanted: &[Row]) -> usize {
         let mut writer = BoltWriter::new(Cursor::new(Vec::new())).unwrap();
         let empty = writer.bucket(std::iter::empty()).unwrap();
         let full = writer.bucket(wanted.iter().cloned().map(Ok)).unwrap();
-        let file = writer.finish(&[("empty", empty), ("full", full)]).unwrap();
-        let file = file.into_inner();
-        assert_eq!(file.len() % PAGE_BYTES, 0);
-        let root = word(&file, PAGE_HEADER_BYTES + 16);
-        let buckets = rows(&file, root);
+        let file = writer.finish(&[("empty", empty), ("full", full)]).unwrap().into_inner();
+
+        let mut checker = Checker { file: &file, is_used: vec![false; file.len() / PAGE_BYTES] };
+        let (root, mut buckets, mut rows) = (checker.root(), Vec::new(), Vec::new());
+        checker.tree(root, IS_BUCKET, &mut buckets);
+        assert_eq!(buckets.len(), 2);
+        assert_eq!(buckets[0].0, b"empty");
         assert_eq!(buckets[1].0, b"full");
-        assert_eq!(rows(&file, word(&buckets[0].1, 0)), []);
-        assert_eq!(rows(&file, word(&buckets[1].1, 0)), wanted);
+        checker.tree(word(&buckets[0].1, 0), 0, &mut rows);
+        assert!(rows.is_empty());
+        let height = checker.tree(word(&buckets[1].1, 0), 0, &mut rows);
+        assert!(rows == wanted, "{} rows read back differently", wanted.len());
+        assert!(!checker.is_used.contains(&false), "a page is neither reachable nor free");
+        height
+    }
+
+    /// Checks each number of rows up to `count`. Returns the greatest height.
+    fn check_every_count(count: u32, sizes: impl Fn(u32) -> (usize, usize)) -> usize {
+        let rows = sorted_rows(count, sizes);
+        (0..=rows.len()).map(|count| check(&rows[..count])).max().unwrap()
     }
 
     #[test]
-    fn rows_read_back_in_order() {
-        check(0, 0);
-        check(3, 5);
-        check(3, 3 * PAGE_BYTES);
-        // Enough rows for a tree of three levels.
-        check(60_000, 8);
+    fn revisions_form_a_valid_tree_at_every_count() {
+        // A branch holds 99 revisions, and each of these values needs its own leaf.
+        assert_eq!(check_every_count(205, |_| (17, 4000)), 3);
+        assert_eq!(check_every_count(100, |_| (17, 100)), 2);
+        assert_eq!(check(&sorted_rows(60_000, |_| (4, 8))), 3);
+    }
+
+    /// Long keys leave few children to a branch, so that few rows reach every remainder at several levels.
+    #[test]
+    fn long_keys_form_a_valid_tree_at_every_count() {
+        for key_bytes in [900, 1300, 2000, 3000, PAGE_BYTES + 1] {
+            assert!(check_every_count(40, |_| (key_bytes, 2000)) >= 4, "{key_bytes}");
+        }
+    }
+
+    #[test]
+    fn rows_of_mixed_sizes_form_a_valid_tree_at_every_count() {
+        for seed in 0..8_u32 {
+            check_every_count(40, |index| {
+                let hash = fnv1a(&[index.to_le_bytes(), seed.to_le_bytes()].concat());
+                (4 + (hash % 2500) as usize, (hash >> 32) as usize % (2 * PAGE_BYTES))
+            });
+        }
+    }
+
+    #[test]
+    fn rows_around_the_end_of_a_page_read_back() {
+        for pages in [1, 3] {
+            let fitting = pages * PAGE_BYTES - PAGE_HEADER_BYTES - ELEMENT_BYTES - 4;
+            for value_bytes in fitting - 1..=fitting + 1 {
+                assert_eq!(check_every_count(3, |_| (4, value_bytes)), 2);
+            }
+        }
     }
 
     #[test]
