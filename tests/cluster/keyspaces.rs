@@ -1,8 +1,8 @@
-//! Keyspaces: create, alter, drop and invalid requests; scans across many ranges; key expiry.
+//! Keyspaces: create, alter, drop and invalid requests; scans across many ranges; key expiry; repair.
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 const KEYS: usize = 500;
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -102,4 +102,29 @@ async fn expired_keys_are_deleted() {
         short.get("k").await.unwrap().entry.is_none()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_compares_all_keyspaces_unless_one_is_named() {
+    let cluster = Cluster::start_with(1, &[]).await;
+    cluster.expect(0, "keyspace create carts --mode eventual --partitioning hash(4)").await;
+    cluster.expect(0, "keyspace create orders --mode strong").await;
+    wait_until("the new ranges can be compared", READY_TIMEOUT, async || {
+        cluster.cli().run("repair").await.code == 0
+    })
+    .await;
+    for cli in [cluster.cli(), cluster.cli().env("QUORATE_KEYSPACE", "orders")] {
+        for (line, ranges) in [
+            ("repair", 5),
+            ("repair default", 1),
+            ("repair carts", 4),
+            ("repair --keyspace carts", 4),
+            ("--keyspace carts repair", 4),
+            ("--keyspace default repair", 1),
+            ("--keyspace default repair carts", 4),
+        ] {
+            let report = cli.expect(0, &format!("{line} --output json")).await.json();
+            assert_eq!(report["ranges"], ranges, "{line}");
+        }
+    }
 }

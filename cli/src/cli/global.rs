@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
 use clap::builder::FalseyValueParser;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, FromArgMatches};
 use quorate_client::connection::{AccessToken, Connection, TOKEN_FILE_MAX_BYTES};
 use quorate_client::{Client, ClientOptions, TlsOptions};
 use quorate_server::address::HostPort;
@@ -25,6 +26,8 @@ pub(super) const ENDPOINT_DEFAULT: &str = "127.0.0.1:7450";
 const CERTS_DIR_DEFAULT: &str = ".quorate/certs";
 /// Environment variable with the access token, used unless `--access-token-file` is given.
 const TOKEN_VARIABLE: &str = "QUORATE_ACCESS_TOKEN";
+/// The ID and the long name of `--keyspace`.
+pub(super) const KEYSPACE: &str = "keyspace";
 
 /// Flags that every command takes.
 #[derive(Args, Debug)]
@@ -99,6 +102,36 @@ pub(super) struct GlobalArgs {
         value_parser = FalseyValueParser::new()
     )]
     receipt: bool,
+}
+
+/// The values of `--keyspace`, for commands that default to all keyspaces. Only values given on the command line
+/// count; the environment variable and the default keyspace are ignored.
+#[derive(Debug, Default)]
+pub(super) struct ExplicitKeyspaces(pub(super) Vec<String>);
+
+impl FromArgMatches for ExplicitKeyspaces {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        if matches.value_source(KEYSPACE) != Some(ValueSource::CommandLine) {
+            return Ok(Self::default());
+        }
+        let names = matches.get_many::<String>(KEYSPACE).unwrap_or_default();
+        Ok(Self(names.cloned().collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for ExplicitKeyspaces {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
 }
 
 /// The client and output that a command uses.

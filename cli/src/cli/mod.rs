@@ -448,6 +448,32 @@ mod tests {
         Cli::command().debug_assert();
     }
 
+    /// Clap merges arguments by ID, which is the name of the field. An argument with the ID of a global option
+    /// receives that option's default and environment variable, sets it in turn, and removes it from its command.
+    #[test]
+    fn no_argument_shares_its_id_with_a_global_option() {
+        fn shared(command: &clap::Command, path: &str, inherited: &[&str]) -> Vec<String> {
+            let (mut found, mut globals) = (Vec::new(), inherited.to_vec());
+            for argument in command.get_arguments() {
+                let id = argument.get_id().as_str();
+                if inherited.contains(&id) {
+                    found.push(format!("{path}: {id}"));
+                }
+                if argument.is_global_set() {
+                    globals.push(id);
+                }
+            }
+            for sub in command.get_subcommands() {
+                found.extend(shared(sub, &format!("{path} {}", sub.get_name()), &globals));
+            }
+            found
+        }
+        // These replace the option on purpose, and read it through `ExplicitKeyspaces`.
+        let intended =
+            ["create", "follow", "restore"].map(|name| format!("quorate backup {name}: keyspace"));
+        assert_eq!(shared(&Cli::command(), "quorate", &[]), intended, "rename the field");
+    }
+
     #[test]
     fn every_command_has_an_example() {
         fn check(command: &clap::Command, path: &str) {

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
-use crate::cli::global::Session;
+use crate::cli::global::{ExplicitKeyspaces, Session, parse_keyspace};
 use crate::cli::output::table::bytes;
 
 #[derive(Args, Debug)]
@@ -15,10 +15,14 @@ use crate::cli::output::table::bytes;
   quorate repair carts --output json
 
 Replicas are compared continuously in the background. This command compares them now, range by
-range, and reports the differences.")]
+range, and reports the differences. --keyspace can also name the keyspace, but QUORATE_KEYSPACE
+is ignored.")]
 pub(in crate::cli) struct RepairArgs {
     /// Keyspace to repair [default: all keyspaces with an eventual store]
-    keyspace: Option<String>,
+    #[arg(value_name = "KEYSPACE", value_parser = parse_keyspace)]
+    name: Option<String>,
+    #[command(flatten)]
+    option: ExplicitKeyspaces,
 }
 
 pub(in crate::cli) async fn run(args: RepairArgs, session: Session) -> Result<(), CliError> {
@@ -34,10 +38,11 @@ pub(in crate::cli) async fn run(args: RepairArgs, session: Session) -> Result<()
     }
     let (mut ranges, mut keys, mut moved) = (0, 0, 0);
     let mut problems = Vec::new();
-    let keyspace = args.keyspace.unwrap_or_default();
+    // An empty name selects all keyspaces.
+    let keyspace = args.name.as_ref().or(args.option.0.first()).map_or("", String::as_str);
     client
         .admin()
-        .repair(&keyspace, |step| {
+        .repair(keyspace, |step| {
             ranges = step.ranges_done;
             keys += step.keys;
             moved += step.bytes;

@@ -4,15 +4,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, Args, Subcommand};
 use quorate_backup::restore::RestoreOptions;
 use quorate_backup::{Archive, BackupWriter, Key, Observer};
 use quorate_client::Admin;
 use quorate_types::parse_duration;
 
 use crate::cli::error::CliError;
-use crate::cli::global::parse_keyspace;
+use crate::cli::global::{ExplicitKeyspaces, KEYSPACE, parse_keyspace};
 use crate::cli::input;
 use crate::cli::kv::point_in_time::PointInTime;
 
@@ -115,6 +114,7 @@ impl LocationArgs {
 }
 
 #[derive(Args, Debug)]
+#[command(arg = keyspaces_argument())]
 pub(in crate::cli) struct SaveArgs {
     #[command(flatten)]
     pub(super) place: LocationArgs,
@@ -159,6 +159,7 @@ impl SaveArgs {
 A restore never writes to a keyspace that contains keys: restore under another name, or drop the
 existing keyspace. Client requests are rejected until the restore is complete. Session tokens,
 causal contexts and watches from before the restore remain invalid.")]
+#[command(arg = keyspaces_argument())]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
     pub(super) place: LocationArgs,
@@ -211,39 +212,9 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     Ok(interval)
 }
 
-/// `--keyspace` for commands that default to all keyspaces. Only values given on the command line count; the
-/// environment variable and the default keyspace are ignored.
-#[derive(Debug, Default)]
-struct ExplicitKeyspaces(Vec<String>);
-
-const KEYSPACE: &str = "keyspace";
-
-impl FromArgMatches for ExplicitKeyspaces {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        if matches.value_source(KEYSPACE) != Some(ValueSource::CommandLine) {
-            return Ok(Self::default());
-        }
-        let names = matches.get_many::<String>(KEYSPACE).unwrap_or_default();
-        Ok(Self(names.cloned().collect()))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-impl Args for ExplicitKeyspaces {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        command.arg(
-            Arg::new(KEYSPACE).long(KEYSPACE).value_name("NAME").action(ArgAction::Append).help(
-                "Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
-                    [default: all]",
-            ),
-        )
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        Self::augment_args(command)
-    }
+/// Replaces the global `--keyspace`, which takes one valid name. [`ExplicitKeyspaces`] reads its values.
+fn keyspaces_argument() -> Arg {
+    Arg::new(KEYSPACE).long(KEYSPACE).value_name("NAME").action(ArgAction::Append).help(
+        "Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated [default: all]",
+    )
 }
