@@ -14,9 +14,9 @@
 //! limit, so the nodes run with their clocks set back.
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use prost_reflect::prost::Message;
+use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_proto::v1::{self, kv_client::KvClient, watch_client::WatchClient};
 use quorate_types::stable_hash;
 use tonic::Status;
@@ -142,7 +142,7 @@ async fn check_clients(archive: Archive) {
     let directory = servers.files.path().join("clients");
     let recorded_at_ms: i64 =
         std::fs::read_to_string(directory.join("recorded-at-ms")).unwrap().parse().unwrap();
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
+    let now_ms = (SystemClock.now().0 / 1000) as i64;
     let offset_file = servers.cluster.dir().join("clock");
     std::fs::write(&offset_file, (recorded_at_ms + AGE_MS - now_ms).to_string()).unwrap();
     servers.add_all(&[format!("--clock-offset-file={}", offset_file.display())]);
