@@ -11,7 +11,9 @@ pub(super) mod terminal;
 pub(super) mod typed;
 
 use std::fmt::Display;
+use std::fs::Permissions;
 use std::io::{BufWriter, ErrorKind, IsTerminal, Stdout, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::ValueEnum;
@@ -36,6 +38,17 @@ const CATALOG_AGE_MAX_MILLISECONDS: u64 = 5_000;
 /// [`CliError::File`] if the write fails. The old file is left unchanged.
 pub(super) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let written = atomic_file::replace(path, bytes, None);
+    written.map_err(|error| CliError::file("write", path, error))
+}
+
+/// Like [`write_file`], for content that can hold a secret: a new file is private to its owner, whatever the
+/// umask. An existing file keeps its mode.
+///
+/// # Errors
+///
+/// [`CliError::File`] if the write fails. The old file is left unchanged.
+pub(super) fn write_private_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
+    let written = atomic_file::replace(path, bytes, Some(Permissions::from_mode(0o600)));
     written.map_err(|error| CliError::file("write", path, error))
 }
 

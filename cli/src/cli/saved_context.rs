@@ -2,12 +2,10 @@
 //! the user's home directory.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use quorate_client::atomic_file;
+use quorate_client::private_files;
 use quorate_documents::read_json;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -15,15 +13,12 @@ use serde_json::json;
 use super::error::CliError;
 use super::exit::Exit;
 use super::input::read_file;
-use super::output::Output;
+use super::output::{Output, write_private_file};
 use crate::cli::output::table::table;
 
 /// Path of the file, relative to the user's home.
 const FILE: &str = ".quorate/contexts.json";
 const FILE_MAX_BYTES: u64 = 1 << 20;
-/// Owner-only modes for the file and its directory: a session is as sensitive as a password.
-const FILE_MODE: u32 = 0o600;
-const DIR_MODE: u32 = 0o700;
 
 /// Connection settings for one cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,16 +97,13 @@ impl SavedContexts {
             CliError::usage("$HOME is not set, so nothing can be saved", hint)
         })?;
         if let Some(dir) = path.parent() {
-            let mut builder = fs::DirBuilder::new();
-            builder.recursive(true).mode(DIR_MODE);
-            let builder = builder.create(dir);
-            builder.map_err(|error| CliError::file("create", dir, error))?;
+            private_files::create_dir_all(dir)
+                .map_err(|error| CliError::file("create", dir, error))?;
         }
         let mut text = serde_json::to_vec_pretty(self).unwrap_or_default();
         text.push(b'\n');
-        let permissions = Permissions::from_mode(FILE_MODE);
-        let written = atomic_file::replace(&path, &text, Some(permissions));
-        written.map_err(|error| CliError::file("write", &path, error))
+        // A session is as sensitive as a password.
+        write_private_file(&path, &text)
     }
 
     /// Looks up a context by name.

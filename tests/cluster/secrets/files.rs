@@ -3,8 +3,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use tokio::process::Command;
+
 use super::{SECRET, files_with, start};
-use crate::cli::{Cli, CommandOutput};
+use crate::cli::{BINARY, Cli, CommandOutput, expect_success};
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 /// Runs commands in a directory that [`files_with`] skips.
@@ -27,6 +29,18 @@ impl Shell {
 
     pub(super) async fn run(&self, code: i32, line: &str) -> CommandOutput {
         self.cli.expect(code, line).await
+    }
+
+    /// Prepares a command that runs with the umask 022.
+    fn with_usual_umask(&self, line: &str) -> Command {
+        let mut command = self.cli.program("sh");
+        command.args(["-c", r#"umask 022; exec "$0" "$@""#, BINARY]).args(line.split(' '));
+        command
+    }
+
+    /// The permission bits of a file, if it exists.
+    fn mode(&self, name: &str) -> Option<u32> {
+        Some(self.dir.join(name).metadata().ok()?.permissions().mode() & 0o777)
     }
 
     /// Expects a message, and no secret in the output.
@@ -78,6 +92,57 @@ async fn references_exports_and_imports_store_no_plain_secret() {
         );
     }
     assert_eq!(files_with(cluster.dir(), SECRET), "");
+}
+
+#[tokio::test]
+async fn a_new_rendered_file_is_private_if_it_may_hold_a_secret() {
+    let (mut cluster, _keys) = start(1).await;
+    let shell = Shell::new(&cluster);
+    shell.run(0, "config secret mark app/db/password").await;
+    shell.run(0, &format!("put app/db/password {SECRET}")).await;
+    shell.run(0, "put app/db/host db").await;
+    shell.write("public.j2", "{{ get('app/db/host') }}");
+    shell.write("secret.j2", "{{ get('app/db/password') }}");
+    shell.write("listed.j2", "{% for one in keys('app/db/') %}{{ one.value }}{% endfor %}");
+    shell.write("absent.j2", "{{ get('app/db/password2', 'none') }}");
+    // The default level with a cache would give a busy node only two seconds.
+    let cached = " --cache cache --level linearizable@30s>cached:1h";
+    for (template, out, options, mode) in [
+        ("public.j2", "public", cached, 0o644),
+        ("secret.j2", "secret", "", 0o600),
+        ("listed.j2", "listed", "", 0o600),
+        ("absent.j2", "absent", "", 0o600),
+        ("secret.j2", "explicit", " --mode 0640", 0o640),
+        // These files exist by now.
+        ("listed.j2", "explicit", "", 0o640),
+        ("secret.j2", "public", "", 0o644),
+    ] {
+        let line = format!("render {template} {out} --prefix app/{options}");
+        expect_success(shell.with_usual_umask(&line)).await;
+        assert_eq!(shell.mode(out), Some(mode), "{line}");
+    }
+
+    // A file that was deleted is private again, and the reload command keeps the user's umask.
+    let mut render = shell.with_usual_umask("render secret.j2 live --prefix app/ --on-change");
+    let mut render = render.arg(": >loaded").spawn().unwrap();
+    let check_reload = async || {
+        wait_until("the reload", READY_TIMEOUT, async || shell.mode("loaded").is_some()).await;
+        assert_eq!((shell.mode("live"), shell.mode("loaded")), (Some(0o600), Some(0o644)));
+    };
+    check_reload().await;
+    for name in ["loaded", "live"] {
+        std::fs::remove_file(shell.dir.join(name)).unwrap();
+    }
+    shell.run(0, "put app/db/password changed").await;
+    check_reload().await;
+    render.kill().await.unwrap();
+
+    // The last-known-good copy has no marks.
+    cluster.kill_all();
+    let line = "render secret.j2 offline --prefix app/ --cache cache";
+    expect_success(shell.with_usual_umask(line)).await;
+    assert_eq!(std::fs::read_to_string(shell.dir.join("offline")).unwrap(), SECRET);
+    assert_eq!(shell.mode("offline"), Some(0o600));
 }
 
 #[tokio::test]

@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_client::atomic_file;
 use quorate_client::config::Config;
+use quorate_client::private_files;
 use quorate_client::secrets::Secrets;
 use quorate_config::{flatten, nest};
 use quorate_documents::{Node, SettingsForm, write};
@@ -21,7 +19,7 @@ use super::read::{no_keys_error, values};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
-use crate::cli::output::write_file;
+use crate::cli::output::write_private_file;
 
 /// Values by relative key, each with its revision if known.
 type Values = BTreeMap<Bytes, (Bytes, Option<u64>)>;
@@ -188,16 +186,10 @@ fn marks_in(form: SettingsForm, values: &Values, secrets: &Secrets) -> BTreeSet<
 }
 
 fn write_document(path: &Path, text: &str, marks: &BTreeSet<String>) -> Result<(), CliError> {
-    if marks.is_empty() {
-        return write_file(path, text.as_bytes());
-    }
     marks::write(path, marks)?;
-    let private = Permissions::from_mode(0o600);
-    // A replaced file keeps its mode.
-    if path.is_file() {
-        std::fs::set_permissions(path, private.clone())
-            .map_err(|error| CliError::file("protect", path, error))?;
+    // A replaced file would keep its mode, but an export with secrets is always private.
+    if !marks.is_empty() && path.is_file() {
+        private_files::restrict(path).map_err(|error| CliError::file("protect", path, error))?;
     }
-    atomic_file::replace(path, text.as_bytes(), Some(private))
-        .map_err(|error| CliError::file("write", path, error))
+    write_private_file(path, text.as_bytes())
 }

@@ -27,7 +27,7 @@ use crate::cli::signal::ForwardedSignals;
 
 /// Maximum size of a template, in bytes.
 const TEMPLATE_MAX_BYTES: u64 = 4 << 20;
-/// Maximum time to find out which keys are secret.
+/// Maximum time to find out which keys are secret, if only a warning depends on it.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -58,7 +58,8 @@ pub(in crate::cli) struct RenderArgs {
     /// Kill COMMAND and count it as failed after this long; 0s: never
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, requires = "on_change")]
     on_change_timeout: Duration,
-    /// Permissions of OUT in octal, such as 0600 [default: unchanged, or from the umask]
+    /// Permissions of OUT in octal, such as 0600 [default: unchanged; a new file gets 0600 if it may
+    /// hold a secret, and otherwise follows the umask]
     #[arg(long, value_name = "MODE", value_parser = parse_mode)]
     mode: Option<u32>,
     #[command(flatten)]
@@ -86,10 +87,11 @@ pub(in crate::cli) async fn run(args: RenderArgs, session: Session) -> Result<()
     let content =
         cached::convert(&startup, !follows, &output, |values| args.content(values)).await?;
     let mut file = OutputFile::open(&args.out, args.mode, follows);
-    let replaced = file.replace(&content.text)?;
+    let online_client = startup.receipt.cached_age.is_none().then_some(&client);
+    let replaced = args.write(&mut file, &content, online_client, &output).await?;
     let Some(command) = &args.on_change else {
-        if startup.receipt.cached_age.is_none() {
-            args.warn_of_exposed_secret(&file, &content, &client, &output).await;
+        if let Some(client) = online_client {
+            args.warn_of_exposed_secret(&file, &content, client, &output).await;
         }
         return print_result(&mut output, &args.out, replaced);
     };
@@ -142,6 +144,41 @@ impl RenderArgs {
             sources: sources.collect(),
             text: rendering.text.into_bytes(),
         })
+    }
+
+    /// Writes the content, and returns whether it changed. A new file is private unless the cluster confirms that
+    /// the template reads no secret. `client` is `None` if the values came from the last-known-good copy, which
+    /// has no marks.
+    async fn write(
+        &self,
+        file: &mut OutputFile,
+        content: &Content,
+        client: Option<&Client>,
+        output: &Output,
+    ) -> Result<bool, CliError> {
+        if !file.needs_mode() {
+            return file.replace(&content.text, false);
+        }
+        let secrets = match client {
+            Some(client) => client.secrets().await.ok(),
+            None => None,
+        };
+        // A secret that does not exist yet counts too, because later versions keep the file's mode.
+        let mut keys = content.sources.iter().chain(&content.dependencies);
+        let reason = match secrets {
+            Some(secrets) => keys
+                .find(|key| secrets.covers(key))
+                .map(|key| format!("it uses the secret `{}`", key.escape_ascii())),
+            None => Some("the cluster did not report which keys are secret".to_owned()),
+        };
+        let replaced = file.replace(&content.text, reason.is_none())?;
+        if let Some(reason) = reason {
+            let path = self.out.display();
+            output.notice(&format!(
+                "{path} is readable only by you, because {reason}; --mode sets other permissions"
+            ));
+        }
+        Ok(replaced)
     }
 
     /// Warns if all users can read a secret in the file, and returns whether it did.

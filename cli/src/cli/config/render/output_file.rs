@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use quorate_client::atomic_file;
 
 use crate::cli::error::CliError;
+use crate::cli::output::write_private_file;
 
 /// Precedes the last content that worked. The marker is empty if there was no file.
 const MARKER_HEADER: &[u8] = b"# Last loaded content:\n";
@@ -40,8 +41,16 @@ impl OutputFile {
         }
     }
 
+    /// Whether the next replacement creates the file, and `--mode` does not set its mode.
+    pub(super) fn needs_mode(&self) -> bool {
+        self.mode.is_none() && !self.path.exists()
+    }
+
     /// Sets the file's mode and content. Returns whether the content changed.
-    pub(super) fn replace(&mut self, text: &[u8]) -> Result<bool, CliError> {
+    ///
+    /// Without `--mode`, an existing file keeps its mode. A new one follows the umask if `is_public`, and is
+    /// private otherwise.
+    pub(super) fn replace(&mut self, text: &[u8], is_public: bool) -> Result<bool, CliError> {
         let failed = |error| CliError::file("write", &self.path, error);
         let mut old = None;
         if self.path.is_file() {
@@ -56,12 +65,15 @@ impl OutputFile {
         if self.marker.is_none() {
             let marker = old.map_or_else(Vec::new, |old| [MARKER_HEADER, &old].concat());
             if let Some(path) = &self.marker_path {
-                atomic_file::replace(path, &marker, Some(Permissions::from_mode(0o600)))
-                    .map_err(failed)?;
+                write_private_file(path, &marker)?;
             }
             self.marker = Some(marker);
         }
-        atomic_file::replace(&self.path, text, self.mode.clone()).map_err(failed)?;
+        if is_public || self.mode.is_some() {
+            atomic_file::replace(&self.path, text, self.mode.clone()).map_err(failed)?;
+        } else {
+            write_private_file(&self.path, text)?;
+        }
         Ok(true)
     }
 

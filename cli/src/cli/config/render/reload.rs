@@ -84,10 +84,14 @@ impl Reloader<'_> {
 
     /// Writes, reloads and reports one version. After a failure, returns the maximum delay before a retry.
     async fn deliver(&mut self, values: &ConfigValues) -> Result<Option<Duration>, Stop> {
-        let written = self
-            .args
-            .content(values)
-            .and_then(|content| self.file.replace(&content.text).map(|_| content));
+        let written = match self.args.content(values) {
+            Ok(content) => {
+                let client = Some(&self.client);
+                let written = self.args.write(&mut self.file, &content, client, &self.output).await;
+                written.map(|_| content)
+            }
+            Err(error) => Err(error),
+        };
         let content = match written {
             Ok(content) => content,
             Err(error) => {
@@ -136,9 +140,10 @@ impl Reloader<'_> {
         Ok(true)
     }
 
-    /// Returns whether the file was replaced.
+    /// Returns whether the file was replaced. If it has been deleted, the new one is private, because the keys of
+    /// earlier content are unknown.
     fn write(&mut self, text: &[u8]) -> bool {
-        self.file.replace(text).unwrap_or_else(|error| {
+        self.file.replace(text, false).unwrap_or_else(|error| {
             self.output.notice(&format!("warning: {error}"));
             false
         })
