@@ -34,7 +34,7 @@ pub struct LeaseAccess<'a> {
 }
 
 impl Authorizer {
-    /// Whether the caller may revoke, and attach keys to, every lease of a keyspace.
+    /// Whether the caller may renew, revoke, and attach keys to, every lease of a keyspace.
     pub fn may_use_any_lease(&self, principal: &Principal, keyspace: &str) -> bool {
         self.is_allowed_on_keyspace(principal, keyspace, Write)
     }

@@ -5,6 +5,7 @@ use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Mode, NodeId};
+use tonic::Code;
 
 use crate::expiry::check_clock_for_ttl;
 use crate::gateway::Gateway;
@@ -60,6 +61,8 @@ impl Gateway {
                 self.meters().record_served(operation, response, latency);
                 self.shared.latencies.record(response, latency);
             }
+            // The caller checks the leases' keys next, and may then repeat the request.
+            Err(error) if context.is_owner_only && error.code() == Code::PermissionDenied => {}
             Err(error) => self.meters().record_failure(operation, error.code()),
         }
         result

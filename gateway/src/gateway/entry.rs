@@ -81,6 +81,12 @@ impl Gateway {
                     self.authorize_lease_revoke(principal, &revoke.keyspace, revoke.id, context);
                 authorization.await?;
             }
+            Request::LeaseKeepAlive(renewal)
+                if !self.shared.authorizer.may_use_any_lease(principal, &renewal.keyspace) =>
+            {
+                let context = Context { author, ..context };
+                return self.authorize_and_renew(principal, renewal, context).await;
+            }
             Request::Outcome(outcome) => {
                 self.shared.authorizer.authorize_outcome(principal, &outcome.handle)?
             }

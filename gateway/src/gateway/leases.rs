@@ -6,11 +6,13 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Author, Reason, boxed_future};
+use tonic::Code;
 
 use crate::access::{LEASE_LOOKUPS_MAX, LeaseAccess, Principal};
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
+use crate::request::response::BoxedResult;
 
 impl Gateway {
     #[boxed_future]
@@ -28,7 +30,26 @@ impl Gateway {
         self.shared.authorizer.authorize_revoke(principal, lease_access(keyspace, &shown))
     }
 
-    /// Checks that the caller may attach keys to leases.
+    /// Renews leases that the caller may revoke. Their leaders check the owner as they renew them, so only the
+    /// leases of other users cost a lookup. The caller's own leases may be renewed although another is refused.
+    #[boxed_future]
+    pub(super) async fn authorize_and_renew(
+        &self,
+        principal: &Principal,
+        renewal: &v1::LeaseKeepAliveRequest,
+        context: Context,
+    ) -> BoxedResult {
+        let mut request = Request::LeaseKeepAlive(renewal.clone());
+        match self.dispatch(&mut request, Context { is_owner_only: true, ..context }).await {
+            Err(error) if error.code() == Code::PermissionDenied => {}
+            result => return result,
+        }
+        let leases = renewal.ids.iter().map(|id| (*id, Vec::new())).collect();
+        self.authorize_leased_keys(principal, &renewal.keyspace, leases, context).await?;
+        self.dispatch(&mut request, context).await
+    }
+
+    /// Checks that the caller may revoke leases, and attach the given keys to them.
     #[boxed_future]
     pub(super) async fn authorize_leased_keys(
         &self,
@@ -55,7 +76,7 @@ impl Gateway {
                         lease_access(keyspace, &shown),
                         &keys,
                     ),
-                    // The write reports this itself, unless it is a retry of one that was applied.
+                    // The request reports this itself, unless it is a retry of one that was applied.
                     Err(error) if error.reason() == Some(Reason::LeaseNotFound) => Ok(()),
                     Err(error) => Err(error),
                 }

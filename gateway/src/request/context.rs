@@ -30,6 +30,8 @@ pub struct Context {
     /// The request is a compare-and-set that changes only the encryption of a stored value. The keyspace's size
     /// limits, schemas and default TTL do not apply. Its value is an encoded `SavedRow`, so that it can have siblings.
     pub is_rewrite: bool,
+    /// The request is a keep-alive that must fail with `PERMISSION_DENIED` if `author` does not own one of its leases.
+    pub is_owner_only: bool,
 }
 
 /// The origin and target of a forwarded request.
@@ -55,6 +57,7 @@ impl Context {
             author: Author::NONE,
             digest: 0,
             is_rewrite: false,
+            is_owner_only: false,
         }
     }
 

@@ -51,6 +51,7 @@ impl Router {
             author: context.author.0,
             digest: context.digest,
             is_rewrite: context.is_rewrite,
+            is_owner_only: context.is_owner_only,
             incarnation: self.node.peer_incarnation(node).unwrap_or(0),
         };
         let response = self.node.call_peer(node, range, forward, timeout).await?;

@@ -87,6 +87,7 @@ impl ForwardHandler for Handler {
             author: Author(forward.author),
             digest: forward.digest,
             is_rewrite: forward.is_rewrite,
+            is_owner_only: forward.is_owner_only,
         };
         match gateway.serve(request, context).await {
             Ok(response) => success_response(id, response),

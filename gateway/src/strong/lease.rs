@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_cluster::access::Permission;
+use quorate_cluster::access::view::AccessError;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::{LeaseGrant, LeaseRevoke, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
@@ -16,7 +18,7 @@ use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::limits::{KEEP_ALIVES_MAX, LEASE_KEYS_MAX};
-use quorate_types::{LeaseId, RangeId, Reason, Revision, boxed_future};
+use quorate_types::{Author, LeaseId, RangeId, Reason, Revision, boxed_future};
 
 use crate::request::consistency;
 use crate::request::context::Context;
@@ -206,6 +208,10 @@ impl StrongPath {
         let ids = &ids;
         let serve_local = |group: Arc<Group>| async move {
             let timing = Timing::start();
+            if context.is_owner_only {
+                check_owner(keyspace, &group, ids, context.author)
+                    .map_err(AttemptError::Rejected)?;
+            }
             let ttls = group.keep_alive(ids.clone(), context.deadline).await?;
             Ok(self.keep_alive_response(&group, ids, &ttls, timing, &context))
         };
@@ -453,6 +459,26 @@ fn show_response(
     response.granted = lease.granted.0;
     response.owner = lease.owner.0;
     Ok(response)
+}
+
+/// Checks that `author` owns those of the leases that the replica stores.
+fn check_owner(
+    keyspace: &KeyspaceView,
+    group: &Group,
+    ids: &[LeaseId],
+    author: Author,
+) -> Result<(), GatewayError> {
+    let is_foreign = |id: &&LeaseId| {
+        group.lease(**id).is_some_and(|(lease, _)| author == Author::NONE || lease.owner != author)
+    };
+    let Some(id) = ids.iter().find(is_foreign) else { return Ok(()) };
+    // The client's node does not pass this error on. It checks the lease's keys instead.
+    Err(GatewayError::Access(AccessError::PermissionDenied {
+        user: String::new(),
+        keyspace: keyspace.name.clone(),
+        resource: format!("lease {id}"),
+        permission: Permission::Write,
+    }))
 }
 
 /// A page of all leases that a range stores, or that its keys are attached to.

@@ -1,6 +1,6 @@
-//! A user cannot attach keys to another user's lease, or prevent its revocation, through either API. Through
-//! etcd's, a user cannot renew it either.
+//! A user cannot attach keys to another user's lease, renew it, or prevent its revocation, through either API.
 
+use futures::stream;
 use quorate_proto::v1;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
@@ -31,6 +31,42 @@ fn keys_of_other_users_cannot_be_attached_to_a_lease() {
         let users = add_users(&guarded).await;
         check_native_api(&guarded, &users).await;
         check_etcd_api(&guarded, &users).await;
+    });
+}
+
+#[test]
+fn renewing_a_lease_needs_the_permission_to_revoke_it() {
+    AuthCluster::run(85, async |guarded| {
+        let [owner, colleague, other] = &add_users(&guarded).await;
+        let mut leases = LeaseClient::new(guarded.channel().await);
+        for (id, token, key) in [(7, owner, "a/1"), (8, other, "b/1")] {
+            leases.grant(with_token(token, lease_grant("default", id, 600_000))).await.unwrap();
+            assert_eq!(guarded.put(token, key, id).await, Code::Ok);
+        }
+        let ttls = |response: v1::LeaseKeepAliveResponse| {
+            Vec::from_iter(response.kept.iter().map(|kept| kept.ttl_ms))
+        };
+        // Lease 9 does not exist.
+        for (token, ids, expected) in [
+            (owner, vec![7, 9], Ok(vec![600_000, 0])),
+            (colleague, vec![7, 9], Ok(vec![600_000, 0])),
+            (&guarded.root, vec![7], Ok(vec![600_000])),
+            (other, vec![8], Ok(vec![600_000])),
+            (other, vec![7], Err(Code::PermissionDenied)),
+            (other, vec![8, 7], Err(Code::PermissionDenied)),
+        ] {
+            let request = v1::LeaseKeepAliveRequest { keyspace: "default".to_owned(), ids };
+            let unary = leases.renew(with_token(token, request.clone())).await;
+            let unary = unary.map(|response| ttls(response.into_inner()));
+            let streamed = match leases.keep_alive(with_token(token, stream::iter([request]))).await
+            {
+                Ok(responses) => responses.into_inner().message().await.map(|it| ttls(it.unwrap())),
+                Err(status) => Err(status),
+            };
+            for result in [unary, streamed] {
+                assert_eq!(result.map_err(|status| status.code()), expected);
+            }
+        }
     });
 }
 
