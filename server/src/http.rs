@@ -223,6 +223,12 @@ impl PageAuth {
         {
             return Some((StatusCode::FORBIDDEN, reason));
         }
+        if (path == "/metrics" || path.starts_with("/debug/"))
+            && !skip_host_check
+            && let Some(reason) = origin::diagnostics_rejection_reason(self.gateway.node(), request)
+        {
+            return Some((StatusCode::FORBIDDEN, reason));
+        }
         if is_auth_enabled || caller.certificate.is_some() || !self.is_secure {
             return None;
         }

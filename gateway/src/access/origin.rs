@@ -84,11 +84,27 @@ pub fn http_api_rejection_reason<B>(
     if skip_host_check || !may_be_browser {
         return None;
     }
-    let reason = unknown_host_reason(host, catalog)?;
-    Some(format!(
+    unknown_host_reason(host, catalog).as_deref().map(with_remedies)
+}
+
+/// Returns the reason to refuse a request for metrics or a debug page that neither TLS nor authentication protects, or
+/// `None` to accept it. Links from other sites are served, because their pages cannot read the response.
+pub fn diagnostics_rejection_reason<B>(node: &RaftNode, request: &Request<B>) -> Option<String> {
+    let authority = request.uri().authority().map(|authority| authority.as_str());
+    // Browsers always name a host.
+    let host = authority.or(header(request.headers(), HOST.as_str()))?;
+    // A node that is still joining is not in its catalog.
+    if host_of(host).eq_ignore_ascii_case(host_of(node.advertised_endpoint())) {
+        return None;
+    }
+    unknown_host_reason(host, &node.catalog()).as_deref().map(with_remedies)
+}
+
+fn with_remedies(reason: &str) -> String {
+    format!(
         "{reason}; other clients can send `Host: localhost`. To allow the name, start the node with \
          --http-allowed-hosts, or use TLS or access control"
-    ))
+    )
 }
 
 /// Whether a browser sent the request for a page that is not from `host`.

@@ -423,6 +423,11 @@ impl RaftNode {
         self.inner.groups.get(range)
     }
 
+    /// The `HOST:PORT` that this process advertises to other nodes.
+    pub fn advertised_endpoint(&self) -> &str {
+        &self.inner.options.node.endpoint
+    }
+
     /// All local replicas, ordered by range ID.
     pub fn groups(&self) -> Vec<Arc<Group>> {
         self.inner.groups.all()

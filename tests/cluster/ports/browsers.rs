@@ -11,6 +11,8 @@ async fn only_listed_hosts_and_origins_can_read() {
     let http = cluster.node(1).http;
     expect(200, http, "GET /v1/kv/ready", &["Host: KV.example:8080"]).await;
     expect(403, http, "GET /v1/kv/ready", &["Host: kv.example.test"]).await;
+    expect(200, http, "GET /metrics", &["Host: kv.example"]).await;
+    expect(403, http, "GET /metrics", &["Host: kv.example.test"]).await;
 
     let (listed, other) = ("Origin: https://app.example", "Origin: https://app.example.test");
     let preflight = [listed, "Access-Control-Request-Headers: authorization"];

@@ -1,4 +1,4 @@
-//! The etcd port refuses the requests that a browser sends for pages of other sites, and serves other clients.
+//! The etcd and HTTP ports refuse the requests that a browser sends for pages of other sites, and serve other clients.
 
 use std::net::SocketAddr;
 
@@ -56,5 +56,26 @@ fn etcd_port_refuses_pages_of_other_sites() {
         let response =
             fetch(guarded.etcd, "POST /v3/kv/range", &["host: x"], r#"{"key":"YQ=="}"#).await;
         assert!(response.contains(r#""version":"3""#), "{response}");
+    });
+}
+
+#[test]
+fn metrics_and_debug_pages_need_a_known_host() {
+    AuthCluster::run(82, async |guarded| {
+        guarded.change(Change::Enable(false)).await;
+        for (path, host, status) in [
+            ("/metrics", "rebound.example:7451", 403),
+            ("/debug/ranges", "rebound.example:7451", 403),
+            ("/metrics", "10.0.0.7:7451", 200),
+            ("/debug/ranges", "localhost", 200),
+            ("/healthz", "rebound.example:7451", 200),
+        ] {
+            let (target, host) = (format!("GET {path}"), format!("host: {host}"));
+            let response = fetch(guarded.http, &target, &[&host], "").await;
+            assert!(
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{path}, {host}: {response}"
+            );
+        }
     });
 }
