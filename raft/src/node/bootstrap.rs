@@ -4,7 +4,7 @@
 //!
 //! A cluster is bootstrapped only after **all** nodes on the command line have reported that they are new
 //! too. With fewer, the new nodes could be the part of an existing cluster that has lost its disks. A node without
-//! peers can only wait for such a cluster to contact it.
+//! peers can only wait for such a cluster to contact it, and stops serving if that happens too late.
 
 use std::sync::Arc;
 use std::time::Duration;

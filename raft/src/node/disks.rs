@@ -6,7 +6,7 @@
 //! rolled back. The catalog records each node's current disk in its `settings`, which every release
 //! preserves. See `bootstrap` for how a node bootstraps or joins a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -60,6 +60,11 @@ pub enum DiskFault {
     /// The directory holds data of a different cluster than its peers.
     #[error("its data directory belongs to another cluster with the same name")]
     OtherCluster,
+    /// The node has bootstrapped a cluster alone, at the address of another cluster's member with its ID.
+    #[error(
+        "it has bootstrapped a new cluster, but members of an existing one expect it at this address"
+    )]
+    Claimed,
     /// The cluster is connected to another process with this node's ID.
     #[error("another process with its ID is running, and the cluster uses that one")]
     Duplicate,
@@ -95,7 +100,9 @@ struct PeerDisks {
     disks: BTreeMap<NodeId, Disk>,
     /// Peers whose disks are barred.
     barred: BTreeMap<NodeId, Barred>,
-    /// A peer's disk or incarnation differs from the persisted record.
+    /// The addresses at which this node has the fault [`DiskFault::Claimed`].
+    claimed_at: BTreeSet<String>,
+    /// A peer's disk or incarnation, or `claimed_at`, differs from the persisted record.
     has_changed: bool,
     saved: Option<Instant>,
     has_progress: bool,
@@ -189,7 +196,8 @@ impl Disks {
         (peer_disks.has_changed, peer_disks.has_progress) = (false, false);
         peer_disks.saved = Some(Instant::now());
         let disks = peer_disks.disks.iter().map(|(node, disk)| (node.0, *disk));
-        Some(wire::MetDisks { disks: disks.collect() })
+        let claimed_at = peer_disks.claimed_at.iter().cloned().collect();
+        Some(wire::MetDisks { disks: disks.collect(), claimed_at })
     }
 }
 
@@ -222,8 +230,12 @@ impl Inner {
         let read = checksummed_file::read::<wire::MetDisks>(&*self.env.disk, &path);
         // If the file is corrupt, the next heartbeats restore most of its contents.
         if let Some(known) = read.map_err(StartError::PeerDisks)? {
-            let disks = known.disks.into_iter();
-            self.disks.peer_disk.lock().disks = disks.map(|(id, d)| (NodeId(id), d)).collect();
+            if known.claimed_at.contains(&self.options.node.endpoint) {
+                self.membership.record(MemberEvent::CalledByOtherCluster);
+            }
+            let mut peer_disks = self.disks.peer_disk.lock();
+            peer_disks.disks = known.disks.into_iter().map(|(id, d)| (NodeId(id), d)).collect();
+            peer_disks.claimed_at.extend(known.claimed_at);
         }
         Ok(())
     }
@@ -320,6 +332,24 @@ impl Inner {
         // Ignore reports from a peer whose own disk is invalid.
         if let Some(fault) = fault.filter(|_| is_valid && is_verified) {
             self.bar(fault);
+        }
+    }
+
+    /// Stops serving at this address for good if a rejected heartbeat shows that this node has bootstrapped a cluster in
+    /// place of the sender's: the sender is a member that knows another disk for this node, which has never had a peer.
+    pub(crate) fn check_foreign_heartbeat(&self, heartbeat: &wire::NodeBeat) {
+        let knows_other_disk = heartbeat.met.is_some_and(|met| met.id != self.disks.own().id);
+        let is_alone = self.membership.is_member() && self.catalog.borrow().nodes().len() == 1;
+        if heartbeat.member
+            && knows_other_disk
+            && is_alone
+            && self.membership.record(MemberEvent::CalledByOtherCluster)
+        {
+            let mut peer_disks = self.disks.peer_disk.lock();
+            peer_disks.claimed_at.insert(self.options.node.endpoint.clone());
+            peer_disks.has_changed = true;
+            drop(peer_disks);
+            self.save_peer_disks();
         }
     }
 

@@ -68,7 +68,14 @@ impl PeerHandler for Inner {
                     self.accept_envelope(from, envelope);
                 }
                 Admission::Ignore => self.ignore_envelope(from, &envelope),
-                Admission::Reject(rejection) => return Err(rejection),
+                Admission::Reject(rejection) => {
+                    if let (Rejection::OtherCluster, Some(Body::Beat(heartbeat))) =
+                        (rejection, &envelope.body)
+                    {
+                        self.check_foreign_heartbeat(heartbeat);
+                    }
+                    return Err(rejection);
+                }
             }
         }
         if matches!(known, Some(Admission::Accept)) {

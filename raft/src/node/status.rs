@@ -196,6 +196,7 @@ impl Inner {
             growth_bytes_a_day: load.growth_bytes_a_day,
             overloaded: load.is_overloaded,
             old_copies: self.old_copies().map(|it| it.dir.display().to_string()).collect(),
+            started_without_peers: self.options.bootstrap.len() == 1,
         };
         wire::StatusResponse {
             node: Some(node),

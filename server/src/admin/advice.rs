@@ -383,6 +383,16 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
             format!("Node {id} keeps the data that it had when it was restored from a snapshot.");
         notices.push(Notice::new(Urgency::Note, text, &for_old_copies(node)));
     }
+    if node.started_without_peers
+        && let Some(peer) = cluster.nodes.iter().find(|it| it.id != id && !is_scaled_down(it))
+    {
+        let text = format!(
+            "Node {id} was started without peers. If it loses its disk, it may serve a new, empty cluster until another \
+             node reaches it."
+        );
+        let remedy = format!("Add `--join --peer {}={}` to its options.", peer.id, peer.endpoint);
+        notices.push(Notice::new(Urgency::Note, text, &[(remedy.as_str(), String::new())]));
+    }
     if node.hints > 0 {
         let hints = pluralize(usize::try_from(node.hints).unwrap_or(usize::MAX), "eventual write");
         let text = format!(
@@ -550,6 +560,10 @@ mod tests {
             node.old_copies = vec!["/data/old-copy-1".to_owned()];
         };
         assert_eq!(commands(3, 1, full_of_old_data)[0], "rm -r '/data/old-copy-1'");
+
+        let without_peers = |node: &mut NodeStatus| node.started_without_peers = true;
+        assert!(commands(1, 1, without_peers).is_empty());
+        assert_eq!(commands(3, 1, without_peers), [""]);
 
         let failed = |node: &mut NodeStatus| node.trouble = "the log has failed".to_owned();
         assert_eq!(commands(3, 1, failed), [""]);

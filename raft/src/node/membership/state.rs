@@ -35,6 +35,11 @@ impl MemberStatus {
                 "stop the other process first. A copy of a data directory must not reach its original cluster; to \
                  read its data, see `quorate salvage --help`".to_string()
             }
+            DiskFault::Claimed => {
+                "to rejoin them, move its data directory aside, and start it with an empty one and --join --peer \
+                 ID=HOST:PORT. The old directory keeps the writes that it has acknowledged; to read them, start a \
+                 node on it at another address, and run `quorate export`".to_string()
+            }
             DiskFault::OtherCluster => {
                 "start it with the peers of its own cluster, or with an empty data directory".to_string()
             }
@@ -54,6 +59,8 @@ pub(crate) enum MemberEvent {
     Rejected(DiskFault),
     /// Whether most nodes' addresses lead to another cluster now.
     AmongOtherCluster(bool),
+    /// It has bootstrapped a cluster alone, and a member of another one has called it at this address as one of theirs.
+    CalledByOtherCluster,
 }
 
 /// All that decides whether a process may vote and serve, apart from its removal from the catalog.
@@ -64,12 +71,19 @@ pub(super) struct MemberState {
     pub(super) has_belonged: bool,
     /// Unlike a fault in `status`, this ends when the addresses lead to its own cluster again.
     is_among_other_cluster: bool,
+    /// Whether it has the fault [`DiskFault::Claimed`], which no event ends.
+    is_claimed: bool,
 }
 
 impl Default for MemberState {
     fn default() -> MemberState {
         let status = MemberStatus::New("starting up".to_string());
-        MemberState { status, has_belonged: false, is_among_other_cluster: false }
+        MemberState {
+            status,
+            has_belonged: false,
+            is_among_other_cluster: false,
+            is_claimed: false,
+        }
     }
 }
 
@@ -82,6 +96,7 @@ impl MemberState {
             (_, AmongOtherCluster(is_among_other_cluster)) => {
                 return MemberState { is_among_other_cluster, ..self.clone() };
             }
+            (_, CalledByOtherCluster) => return MemberState { is_claimed: true, ..self.clone() },
             (Barred(Duplicate), _) | (Member | Barred(_), Waiting(_)) => self.status.clone(),
             (New(_), Waiting(reason)) => New(reason),
             (_, Admitted) => Member,
@@ -97,6 +112,7 @@ impl MemberState {
     /// Why the process must refuse clients. A new one need not, because it stores nothing.
     pub(super) fn fault(&self) -> Option<DiskFault> {
         match self.status {
+            _ if self.is_claimed => Some(DiskFault::Claimed),
             _ if self.is_among_other_cluster => Some(DiskFault::OtherCluster),
             MemberStatus::Barred(fault) => Some(fault),
             MemberStatus::Member | MemberStatus::New(_) => None,

@@ -18,6 +18,7 @@ mod corrected_clocks;
 mod counter_ttl;
 mod cross_site;
 mod disk_space;
+mod emptied_first_node;
 mod etcd_followers;
 mod etcd_watches;
 mod eventual_prefixes;
