@@ -33,7 +33,7 @@ pub use node::disks::DiskFault;
 pub use node::group_failure::GroupFailed;
 pub use node::handlers::{EventualHandler, EventualResponder, ForwardHandler, QuotaChecker};
 pub use node::lost_ranges::LostRange;
-pub use node::membership::{Departure, MemberStatus, OldCopy};
+pub use node::membership::{Departure, OldCopy};
 pub use node::migration::Migration;
 pub use node::redundancy::Redundancy;
 pub use node::replace_node::{ReplaceError, ReplaceStep};

@@ -28,7 +28,6 @@ pub struct Mixed {
 
 async fn write_strongly(caller: &mut Caller, key: i64, value: i64) {
     let second = second_key(key, &mut caller.random);
-    // Before cluster version 11, the log ignores contexts.
     if second.is_none() && caller.random.percent(CONTEXTS_PERCENT) {
         write(caller, "causal-write", key, Some(value), Level::Linearizable.into()).await;
         return;

@@ -68,7 +68,7 @@ pub(crate) async fn write(
 
 #[async_trait]
 impl Workload for Siblings {
-    /// No retries: before cluster version 11, a duplicate write could resurrect a replaced value.
+    /// No retries: a duplicate eventual write could resurrect a replaced value.
     fn retries(&self) -> bool {
         false
     }

@@ -170,7 +170,7 @@ impl Machine {
                     Ok(None)
                 }
                 Ok(floor) => {
-                    // Older nodes keep the revision's events only together with the values that it superseded.
+                    // Entries from before cluster version 10 also keep the values that the revision superseded.
                     self.floor = self.floor.max(Revision(floor.0.saturating_sub(1)));
                     store.collect_below(self.floor);
                     Ok(None)

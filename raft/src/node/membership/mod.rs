@@ -16,8 +16,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::old_copy::OldCopy;
 pub(crate) use self::state::MemberEvent;
-use self::state::MemberState;
-pub use self::state::MemberStatus;
+use self::state::{MemberState, MemberStatus};
 use crate::node::bootstrap::FORMER_PEERS_WAIT;
 use crate::node::catalog::CatalogStore;
 use crate::node::disks::DiskFault;
@@ -122,11 +121,6 @@ impl Inner {
 }
 
 impl RaftNode {
-    /// Whether this node participates in its cluster, and if not, why.
-    pub fn member_status(&self) -> MemberStatus {
-        self.inner.membership.state.borrow().status.clone()
-    }
-
     /// How many disks this node had before its current one, or `None` if it does not participate.
     pub fn former_disks(&self) -> Option<u32> {
         self.inner.membership.is_member().then(|| self.inner.disks.own().added)

@@ -6,7 +6,7 @@ use crate::node::disks::DiskFault;
 
 /// Whether a node participates in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberStatus {
+pub(super) enum MemberStatus {
     /// It belongs to its cluster.
     Member,
     /// The node is new, and is waiting to join or bootstrap a cluster.

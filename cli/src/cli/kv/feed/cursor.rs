@@ -7,7 +7,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_client::WatchPosition;
-use quorate_proto::SELF_CONTAINED_POSITION_PREFIX;
 use quorate_types::{RangeId, Revision, stable_hash};
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +30,7 @@ pub(super) struct Cursor {
     ranges: Vec<(RangeId, Revision, Option<PositionKey>)>,
 }
 
-/// The key of a position. A self-contained position is long, and is written in base64. Others are written as
-/// arrays of bytes, which earlier releases can read.
+/// The key of a position. It is written in base64; the cursors of earlier releases may have an array of bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "EncodedKey", into = "EncodedKey")]
 struct PositionKey(Bytes);
@@ -46,11 +44,7 @@ enum EncodedKey {
 
 impl From<PositionKey> for EncodedKey {
     fn from(key: PositionKey) -> EncodedKey {
-        if key.0.starts_with(SELF_CONTAINED_POSITION_PREFIX) {
-            EncodedKey::Base64(URL_SAFE_NO_PAD.encode(key.0))
-        } else {
-            EncodedKey::Array(key.0.into())
-        }
+        EncodedKey::Base64(URL_SAFE_NO_PAD.encode(key.0))
     }
 }
 
@@ -139,6 +133,6 @@ mod tests {
         let cursor: Cursor = text.parse().unwrap();
         let keys: Vec<_> = cursor.positions().into_iter().map(|it| it.key).collect();
         assert_eq!(keys, [Some(Bytes::from_static(b"\0\0\0\x02a")), None]);
-        assert_eq!(cursor.to_string(), text);
+        assert_eq!(cursor.to_string().parse(), Ok(cursor));
     }
 }
