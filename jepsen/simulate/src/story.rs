@@ -17,7 +17,7 @@ use crate::story_commands::StoryCluster;
 /// Ends a block's commands; its output follows, up to an empty line.
 const OUTPUT_SEPARATOR: &str = "---";
 /// The seed of all stories.
-const SEED: u64 = 1;
+const SEED: u64 = 11;
 
 /// A built-in story.
 #[derive(Clone, Copy, Debug)]
