@@ -13,6 +13,7 @@ use quorate_documents::TextReader;
 
 use crate::error::TransferError;
 use crate::records::invalid;
+use crate::zip::is_zip;
 
 /// Maximum size of a temporary copy: twice the largest database that etcd recommends.
 const COPY_MAX_BYTES: u64 = 16 << 30;
@@ -23,6 +24,7 @@ pub(crate) const ANY_RATIO_MAX_BYTES: u64 = 256 << 20;
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 /// Other compressed formats, by their first bytes, and the programs that read them.
 const OTHER_COMPRESSORS: [(&[u8], &str); 3] =
     [(b"\x28\xb5\x2f\xfd", "zstd"), (b"\xfd7zXZ", "xz"), (b"BZh91AY", "bzip2")];
@@ -82,6 +84,9 @@ impl Input {
         if let Some((_, program)) = OTHER_COMPRESSORS.iter().find(|it| start.starts_with(it.0)) {
             let problem = format!("only gzip is read; use `{program} -dc FILE | quorate import -`");
             return Err(invalid(&self.name, problem));
+        }
+        if start.starts_with(ZIP_MAGIC) && !is_zip(&self.name) {
+            return Err(invalid(&self.name, "it is a zip archive; extract it first".to_owned()));
         }
         if !start.starts_with(GZIP_MAGIC) {
             return Ok(self);
@@ -227,6 +232,7 @@ mod tests {
             assert!(piped(&packed[..length]).unwrap_err().contains("truncated"), "{length}");
         }
         assert!(piped(b"").unwrap_err().contains("it is empty"));
+        assert!(piped(b"PK\x03\x04...").unwrap_err().contains("zip archive; extract it"));
         assert!(piped(&[b'a'; 1001]).unwrap_err().contains("exceeds 1000 bytes"));
         assert!(piped(b"\x28\xb5\x2f\xfd...").unwrap_err().contains("`zstd -dc FILE"));
     }

@@ -143,8 +143,8 @@ impl Migration {
         let repair = move |raised| repaired(raised, cluster_id);
         if let Err(error) = inner.updater.raise_version(deadline, &repair).await {
             return Some(format!(
-                "failed to raise the cluster version: {error}. Most of its replicas must have their data and \
-                 free disk space; if they are lost, see `quorate salvage --help`"
+                "waiting for the catalog's replicas to commit the new version ({error}). If this lasts, check that \
+                 most of them have their data and free disk space"
             ));
         }
         if !duplicate_incarnations(view.wire()).is_empty() {
@@ -164,7 +164,7 @@ impl Migration {
         (!nodes.is_empty()).then(|| {
             format!(
                 "waiting for {noun} {ids}; start every node with this release. If a node has lost its data, start \
-                 it with its ID and an empty directory"
+                 it with its ID, an empty directory and --join --peer"
             )
         })
     }

@@ -151,7 +151,7 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
         _ if args.prefix.is_some() => {
             return Err(CliError::usage(
                 "keys imported from etcd cannot be prefixed",
-                "omit --prefix",
+                "omit --prefix; a zip archive is read as a snapshot of etcd, so extract any other first",
             ));
         }
         snapshot => return from_etcd::run(snapshot, args.etcd, session).await,
