@@ -549,8 +549,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_empty_directory_keys_of_consul_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
-        let consul =
-            r#"[{"key":"a/","value":null},{"key":"a/b","value":""},{"key":"c/","value":"dg=="}]"#;
+        let consul = r#"[{"key":"a/","value":null},{"key":"a/b","value":""},{"key":"c/","flags":0,"value":"dg=="}]"#;
         for (name, text, expected) in [
             ("consul.json", consul, &["a/b", "c/"][..]),
             ("own.jsonl", r#"{"key":"a/","value":""}"#, &["a/"]),

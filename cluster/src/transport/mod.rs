@@ -111,7 +111,7 @@ pub trait PeerTransport: Send + Sync + Debug {
 pub trait PeerHandler: Send + Sync {
     /// Identifies this process among all that use its node's ID. Its heartbeats carry the same number.
     fn incarnation(&self) -> u64;
-    /// Receives messages from one process, in order. Its `incarnation` is 0 if it is unknown.
+    /// Receives messages from one process, in order. Its `incarnation` is 0 if it has sent no greeting.
     ///
     /// # Errors
     /// The transport must close the connection, and give the sender the reason.

@@ -69,7 +69,7 @@ async fn requests_to_isolated_leader(world: SharedWorld) {
         (1, voter, last.term),
         (2, voter, last.term + 1),
         (3, node_id(7).0, last.term),
-        // Earlier releases send neither field.
+        // A request without either field confirms nothing.
         (4, 0, 0),
     ];
     for (id, member, voted_term) in requests {

@@ -54,7 +54,8 @@ pub fn deliver(
     let response = matches!(body, Body::ReadIndexResponse(_) | Body::AppendResponse(_));
     let envelope = wire::Envelope { group: range.0, id, response, added: 0, body: Some(body) };
     let handler = world.raft(to).unwrap().peer_handler().upgrade().unwrap();
-    handler.receive(node_id(from), 0, vec![envelope]).unwrap();
+    let incarnation = world.raft(from).unwrap().incarnation();
+    handler.receive(node_id(from), incarnation, vec![envelope]).unwrap();
 }
 
 /// The vote of the leader of `term`.

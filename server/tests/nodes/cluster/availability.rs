@@ -26,6 +26,12 @@ const LADDER: &str = "linearizable@200 > eventual:one";
 async fn start(seed: u64, nodes: usize) -> TestCluster {
     let world = TestCluster::with_nodes(seed, Limits::default(), nodes).await;
     world.put(0, "default", KEY, "value").await;
+    // A partition would preserve a heartbeat from before its sender was a member.
+    let is_known = |id| world.nodes.iter().all(|node| node.has_valid_disk(id));
+    eventually("all nodes know each other as members", || {
+        world.nodes.iter().all(|node| is_known(node.node_id()))
+    })
+    .await;
     world
 }
 

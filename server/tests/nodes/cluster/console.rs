@@ -9,7 +9,9 @@ use tonic::Code;
 
 use crate::cluster::access::{AuthCluster, role_grant};
 use crate::cluster::cross_site;
+use crate::cluster::world::deadline;
 use crate::requests::{Leveled, get, lease_grant, put};
+use crate::tasks::retry;
 
 /// Returns the HTTP status and the JSON body of a console endpoint.
 async fn fetch(guarded: &AuthCluster, page: &str, token: &str) -> (u16, Value) {
@@ -135,12 +137,18 @@ fn resolving_without_a_level_needs_a_majority() {
                 v1::PutRequest { context: Some(Default::default()), ..put("default", "k", value) };
             world.call(0, sibling.at("eventual:all")).await;
         }
-        world.isolate(0);
-        let read = get("default", "k").at("eventual:one");
+        let read = get("default", "k").at("eventual:all");
         let before = world.call(0, read.clone()).await;
         let (first, second) = (before.entry.unwrap().dot, &before.siblings[0].dot);
         let path = format!("do/resolve?key=k&seen={first},{second}&pick={first}");
+        // Node 1 keeps one replica, which is enough for an eventual write.
+        let replicas = world.nodes[0].catalog().replicas(world.range_of("default", "k")).to_vec();
+        let mut others = Vec::from_iter(replicas.iter().map(|it| it.0 as usize - 1));
+        others.retain(|it| *it != 0);
+        others.iter().take(2).for_each(|it| world.isolate(*it));
         assert_ne!(fetch(&guarded, &path, &guarded.root).await.0, 200);
-        assert_eq!(world.call(0, read).await.siblings.len(), 1);
+        world.network.heal();
+        let after = retry(deadline(), 100, async || world.request(0, read.clone()).await).await;
+        assert_eq!(after.unwrap().siblings.len(), 1);
     });
 }

@@ -39,7 +39,8 @@ fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
         tokio::time::sleep(SETTLE_TIME).await;
         let handler = world.process(at).unwrap().raft.peer_handler();
         let handler = handler.upgrade().unwrap();
-        handler.receive(node_id(outside), 0, vec![envelope]).unwrap();
+        let incarnation = world.process(outside).unwrap().raft.incarnation();
+        handler.receive(node_id(outside), incarnation, vec![envelope]).unwrap();
         tokio::time::sleep(SETTLE_TIME).await;
 
         for node in world.all() {
