@@ -5,7 +5,10 @@ import { setTimeout as pause } from "node:timers/promises";
 import { inspect } from "node:util";
 import * as quorate from "../src/index.js";
 
-interface Command extends Omit<quorate.Transaction, "compare"> {
+/** A step of a transaction. Its `ttl` is in milliseconds. */
+type Step = quorate.Operation & { ttl?: number };
+
+interface Command {
   op: string;
   keyspace: string;
   key: string;
@@ -20,6 +23,8 @@ interface Command extends Omit<quorate.Transaction, "compare"> {
   ttl_ms?: number;
   gate?: string;
   compare?: [string, string | number | boolean][];
+  then?: Step[];
+  otherwise?: Step[];
   change: quorate.Change;
   spans: (quorate.Term | null)[][];
   prefix: string;
@@ -126,7 +131,9 @@ async function transact(client: quorate.Client, { compare, then, otherwise }: Co
     if (typeof state === "boolean") return state ? { key, present: true } : { key, absent: true };
     return typeof state === "string" ? { key, expect: state } : { key, revision: BigInt(state) };
   });
-  const { succeeded, entries } = await client.transaction({ compare: conditions, then, otherwise });
+  const operations = (steps: Step[] = []) => steps.map(({ ttl, ...step }) => ({ ...step, ttlMs: ttl }));
+  const branches = { then: operations(then), otherwise: operations(otherwise) };
+  const { succeeded, entries } = await client.transaction({ compare: conditions, ...branches });
   return [succeeded, entries.map((entry) => entry?.text)];
 }
 
