@@ -11,7 +11,7 @@ use super::output::Output;
 /// `build.rs` supplies it.
 const COMMIT: Option<&str> = option_env!("QUORATE_COMMIT");
 
-/// For example `0.7.0 (commit 1a2b3c4, cluster version 12)`.
+/// For example `0.7.0 (commit 1a2b3c4, cluster version 13)`.
 pub(super) static VERSION: LazyLock<String> = LazyLock::new(|| {
     let source = COMMIT.map(|commit| format!("commit {commit}, "));
     format!(

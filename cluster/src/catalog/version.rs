@@ -10,15 +10,15 @@
 //! An upgrade skips drained nodes that are stopped. They get no replica until they report the new version.
 //!
 //! A gate lives for one release: a node serves only at [`OLDEST_VERSION`] or later, and migrates an older directory
-//! first. A new cluster starts at [`CLUSTER_VERSION`]. The version is stored in the catalog's `settings`, which all
-//! versions preserve.
+//! first. A new cluster starts at the highest version that its initial members support. The version is stored in the
+//! catalog's `settings`, which all versions preserve.
 
 use std::fmt;
 
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, invariant};
 
-use crate::catalog::{self, CatalogView};
+use crate::catalog::{self, CatalogError, CatalogView};
 
 /// Setting: the cluster's version, a decimal number.
 pub const SETTING_VERSION: &str = "cluster-version";
@@ -35,7 +35,7 @@ impl fmt::Display for ClusterVersion {
 
 /// The newest version that this binary supports. A release must increase it if it adds a log
 /// command, or a field that must not be lost.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(12);
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(13);
 
 /// The oldest version at which a node serves: that of the previous release. Older catalogs are raised first.
 pub const OLDEST_VERSION: ClusterVersion = ClusterVersion(12);
@@ -45,6 +45,27 @@ impl CatalogView {
     pub fn cluster_version(&self) -> ClusterVersion {
         self.version
     }
+
+    /// Whether the cluster is at [`CLUSTER_VERSION`], so that no node runs the previous release or can return to it.
+    pub fn is_upgraded(&self) -> bool {
+        self.version >= CLUSTER_VERSION
+    }
+}
+
+/// Refuses a feature of this release, named by a noun phrase, until the cluster is at [`CLUSTER_VERSION`].
+pub fn require_upgrade(base: &wire::Catalog, feature: &str) -> Result<(), CatalogError> {
+    if version_of(base) >= CLUSTER_VERSION {
+        return Ok(());
+    }
+    Err(CatalogError::Refused(format!(
+        "the cluster can still be downgraded to a version that does not support {feature}; upgrade all nodes, then \
+         run `quorate upgrade finish`"
+    )))
+}
+
+/// Sets the version of a cluster's first catalog. Later catalogs only [raise](with_version_raised) it.
+pub fn set_initial_version(first: &mut wire::Catalog, version: ClusterVersion) {
+    first.settings.insert(SETTING_VERSION.to_string(), version.to_string());
 }
 
 /// The version recorded in a catalog, or 0 if there is none.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogView, KeyspaceView};
+use quorate_cluster::version::{CLUSTER_VERSION, OLDEST_VERSION, set_initial_version};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command};
-use quorate_types::{RangeId, chain, probe};
+use quorate_types::{NodeId, RangeId, chain, probe};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -227,6 +228,11 @@ impl Inner {
                 let mut first =
                     catalog::first_catalog(cluster, nodes, &self.options.meta_voters())?;
                 self.record_initial_disks(&mut first);
+                // An initial member may run the previous release. Each has sent a heartbeat before the bootstrap.
+                let others = self.options.bootstrap.iter().filter(|it| it.id != self.node.0);
+                let states = others.map(|it| self.peers.state(NodeId(it.id)));
+                let versions = states.map(|peer| peer.map_or(OLDEST_VERSION, |it| it.version));
+                set_initial_version(&mut first, versions.fold(CLUSTER_VERSION, Ord::min));
                 Ok(first)
             }
             _ => Ok(base.clone()),

@@ -72,7 +72,7 @@ mod touch;
 mod transactions;
 mod typed_keys;
 mod unique;
-mod upgrades;
+pub mod upgrades;
 mod user_limits;
 mod watch_order;
 mod watches;

@@ -1,15 +1,33 @@
 //! The cluster version: where a new cluster starts, and when an upgrade can finish.
 
-use quorate_cluster::version::CLUSTER_VERSION;
+use quorate_cluster::catalog::next_epoch;
+use quorate_cluster::version::{
+    CLUSTER_VERSION, OLDEST_VERSION, require_upgrade, set_initial_version,
+};
 use quorate_types::NodeId;
 
-use crate::cluster::world::{deadline, eventually, with_cluster};
+use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
 use crate::tasks::retry;
+
+/// Puts a new cluster into the state before `upgrade finish`.
+pub async fn use_previous_version(world: &TestCluster) {
+    let updated = world.nodes[0].update_catalog(deadline(), |base| {
+        let mut next = next_epoch(base);
+        set_initial_version(&mut next, OLDEST_VERSION);
+        Ok(next)
+    });
+    updated.await.unwrap();
+    let is_known = || world.nodes.iter().all(|node| !node.catalog().is_upgraded());
+    eventually("all nodes have the previous version", is_known).await;
+}
 
 #[test]
 fn an_upgrade_finishes_only_while_all_nodes_are_reachable() {
     with_cluster(95, |world| async move {
         assert_eq!(world.nodes[0].catalog().cluster_version(), CLUSTER_VERSION);
+        use_previous_version(&world).await;
+        let refused = require_upgrade(world.nodes[0].catalog().wire(), "a feature").unwrap_err();
+        assert!(refused.to_string().contains("`quorate upgrade finish`"), "{refused}");
         world.isolate(3);
         eventually("node 4 is unreachable", || !world.nodes[0].peer_reachable(NodeId(4))).await;
         let finish = async || world.nodes[0].finish_upgrade(deadline()).await;
@@ -18,5 +36,6 @@ fn an_upgrade_finishes_only_while_all_nodes_are_reachable() {
         world.network.heal();
         retry(deadline(), 100, &finish).await.unwrap();
         assert_eq!(finish().await.unwrap(), CLUSTER_VERSION, "again");
+        require_upgrade(world.nodes[0].catalog().wire(), "a feature").unwrap();
     });
 }
