@@ -45,6 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // Ordered maps give each message a deterministic encoding, so runs can be replayed and compared.
         .btree_map(".")
+        .boxed(".quorate.v1.KeyValue.typed")
         .boxed(".quorate.internal.v1.Envelope.body.forward")
         .boxed(".quorate.internal.v1.Envelope.body.forward_response")
         .boxed(".quorate.internal.v1.Envelope.body.status_response")

@@ -17,8 +17,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::ValueEnum;
-use quorate_client::Receipt;
 use quorate_client::atomic_file;
+use quorate_client::{Entry, Receipt};
 use quorate_proto::v1::AdminReceipt;
 use serde_json::{Map, Value};
 
@@ -234,6 +234,19 @@ impl Output {
             return self.raw_bytes(terminal::escape(bytes).as_bytes());
         }
         self.raw_bytes(bytes)
+    }
+
+    /// Writes the last columns of a row: the entry's value, set or map, and the number of its siblings if it has any.
+    ///
+    /// # Errors
+    ///
+    /// As [`Output::line`].
+    pub fn contents(&mut self, entry: &Entry) -> Result<(), CliError> {
+        self.bytes(&entry.flat_value())?;
+        match entry.siblings {
+            0 => Ok(()),
+            count => self.bytes(format!("\t(+{count} concurrent, see `get`)").as_bytes()),
+        }
     }
 
     /// Writes bytes exactly as they are, even to a terminal.

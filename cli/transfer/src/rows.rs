@@ -56,7 +56,8 @@ pub fn rows(
     let is_snapshot = !is_eventual && !keyspace.history.is_zero();
     let read = options.read.clone();
     let pipeline = client.pipeline();
-    let pages = client.scan_pages(options).map_ok(move |page| {
+    let keys_only = options.keys_only || matches!(incomplete, IncompleteKeys::All);
+    let pages = client.scan_pages(ScanOptions { keys_only, ..options }).map_ok(move |page| {
         // Most pages need no gets, and so no future for each row.
         if !page.entries.iter().any(|entry| incomplete.contains(entry)) {
             return stream::iter(page.entries.into_iter().map(row).map(Ok)).boxed();

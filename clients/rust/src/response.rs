@@ -10,7 +10,7 @@ use quorate_types::causal::{Actor, Dot};
 use quorate_types::{Level, NodeId, RangeId, Revision, Timestamp};
 
 use crate::level::level_from_wire;
-use crate::typed::{TypedValue, typed_value};
+use crate::typed::{self, TypedValue, typed_value};
 
 pub use quorate_proto::v1::Role;
 
@@ -19,7 +19,7 @@ pub use quorate_proto::v1::Role;
 pub struct Entry {
     /// The key.
     pub key: Bytes,
-    /// The value. Empty if only keys were requested.
+    /// The value. Empty if only keys were requested, and for a set or map.
     pub value: Bytes,
     /// Revision of the write that stored this value.
     pub revision: Revision,
@@ -28,8 +28,27 @@ pub struct Entry {
     /// For a value in the eventual store, the dot (unique ID) of its write, as
     /// `NODE.INCARNATION:COUNT`. Empty for a committed value.
     pub dot: String,
-    /// In a scan, the number of other concurrent values. A get returns them.
+    /// The number of other concurrent values. Zero in a [`Got`] and a watch event, which list them.
     pub siblings: u32,
+    /// The merged value of a counter, set or map. `None` if only keys were requested, and in a [`Got`] and a watch
+    /// event, which have a field for it.
+    pub typed: Option<TypedValue>,
+}
+
+impl Entry {
+    /// The contents as one value: a plain value, a counter's sum in decimal, or a set or map as
+    /// [JSON](crate::value_json::typed_text).
+    pub fn flat_value(&self) -> Bytes {
+        match &self.typed {
+            None | Some(TypedValue::Counter(_)) => self.value.clone(),
+            Some(typed) => crate::value_json::typed_text(typed).into(),
+        }
+    }
+
+    /// The size of its key and contents in memory, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.len() + self.typed.as_ref().map_or(0, typed::bytes)
+    }
 }
 
 /// Latency breakdown measured by the serving node, in microseconds.
@@ -316,6 +335,7 @@ impl From<v1::KeyValue> for Entry {
             expires_at: Some(wire.expires_at).filter(|micros| *micros > 0).map(Timestamp),
             dot: wire.dot,
             siblings: wire.siblings,
+            typed: wire.typed.and_then(|it| typed_value(*it)),
         }
     }
 }

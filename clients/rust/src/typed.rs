@@ -53,3 +53,22 @@ fn field(wire: typed_value::Field) -> (Bytes, FieldValue) {
     };
     (wire.name, value)
 }
+
+/// The size of a value's parts in memory, in bytes.
+pub(crate) fn bytes(typed: &TypedValue) -> usize {
+    match typed {
+        TypedValue::Counter(_) => 0,
+        TypedValue::Set(elements) => list_bytes(elements),
+        TypedValue::Map(fields) => fields.iter().map(field_bytes).sum(),
+    }
+}
+
+fn list_bytes(list: &[Bytes]) -> usize {
+    size_of_val(list) + list.iter().map(Bytes::len).sum::<usize>()
+}
+
+fn field_bytes(field: &(Bytes, FieldValue)) -> usize {
+    let (name, FieldValue { values, elements, fields, .. }) = field;
+    let nested: usize = fields.iter().map(field_bytes).sum();
+    size_of_val(field) + name.len() + list_bytes(values) + list_bytes(elements) + nested
+}

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use serde_json::{Map, Value, json};
 
 use crate::typed::typed_value;
-use crate::{FieldValue, TypedValue};
+use crate::{Entry, FieldValue, TypedValue};
 
 /// Inserts bytes into an object: as `name` if they are UTF-8, otherwise as `name_base64`.
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
@@ -26,6 +26,23 @@ pub fn put_typed(object: &mut Map<String, Value>, typed: &TypedValue) {
         }
         TypedValue::Set(elements) => put_set(object, elements),
         TypedValue::Map(fields) => put_map(object, fields),
+    }
+}
+
+/// A typed value as one line of JSON, such as `{"set":["a","b"]}`.
+pub fn typed_text(typed: &TypedValue) -> String {
+    let mut object = Map::new();
+    put_typed(&mut object, typed);
+    Value::Object(object).to_string()
+}
+
+/// Inserts what an entry holds: `value`, or `set` or `map`. A counter has both `counter` and its sum as `value`.
+pub fn put_contents(object: &mut Map<String, Value>, entry: &Entry) {
+    if matches!(entry.typed, None | Some(TypedValue::Counter(_))) {
+        put_bytes(object, "value", &entry.value);
+    }
+    if let Some(typed) = &entry.typed {
+        put_typed(object, typed);
     }
 }
 

@@ -19,6 +19,7 @@ use quorate_types::causal::{
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId, Revision};
 
+use crate::causality::row::row;
 use crate::causality::{Causality, typed};
 use crate::planted_bugs;
 use crate::request::context::Context;
@@ -43,14 +44,9 @@ pub(crate) struct KeyView {
 }
 
 impl KeyView {
-    /// Converts it to a scan row, which holds only one value.
-    pub(crate) fn into_row(self) -> v1::KeyValue {
-        let value = self.typed.as_ref().map(typed::row_value);
-        let row = self.entry.unwrap_or_default();
-        match value {
-            Some(value) => v1::KeyValue { value, ..row },
-            None => row,
-        }
+    /// Converts it to a [row](super::row); `None`: the key does not exist.
+    pub(crate) fn into_row(self) -> Option<v1::KeyValue> {
+        Some(row(self.entry?, self.siblings.len(), self.typed))
     }
 
     fn encoded_bytes(&self) -> usize {
@@ -254,20 +250,22 @@ impl Causality {
         let reading = quorate_types::causal::evaluate(policy, &state, now);
         let reading = reading.map_err(EventualError::from)?;
         let typed = typed::value(&reading);
-        let expiries =
-            part_expiries(policy, &state, &reading, now, || self.node.expiry_clock()).into_iter();
+        let expiries = part_expiries(policy, &state, &reading, now, || self.node.expiry_clock());
+        let last_expiry = expiries.iter().try_fold(0, |last, at| Some(at.as_ref()?.0.max(last)));
         let mut values = typed::values(key_ref.user_key, &reading).into_iter();
         let entry = values.next().or_else(|| {
-            typed
-                .is_some()
-                .then(|| v1::KeyValue { key: key_ref.user_key.clone(), ..v1::KeyValue::default() })
+            typed.is_some().then(|| v1::KeyValue {
+                key: key_ref.user_key.clone(),
+                expires_at: last_expiry.unwrap_or(0),
+                ..v1::KeyValue::default()
+            })
         });
         Ok(KeyView {
             entry,
             siblings: values.collect(),
             sibling_count: reading.siblings().saturating_sub(1),
             typed,
-            parts_expire_at: expiries.map(|at| at.map_or(0, |at| at.0)).collect(),
+            parts_expire_at: expiries.into_iter().map(|at| at.map_or(0, |at| at.0)).collect(),
             context: Bytes::new(),
             seen: None,
         })

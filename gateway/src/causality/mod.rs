@@ -1,6 +1,7 @@
 //! What a client has seen and written, in the terms that the strong and the eventual path share.
 
 pub(crate) mod key_view;
+pub(crate) mod row;
 pub(crate) mod session;
 pub(crate) mod typed;
 pub(crate) mod value_lease;

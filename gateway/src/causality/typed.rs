@@ -18,7 +18,7 @@ fn entry(key: &Bytes, shown: &VisibleValue) -> v1::KeyValue {
         revision: shown.changed_at.0,
         expires_at: shown.expiry.map_or(0, |expiry| expiry.0),
         dot: shown.dot.to_string(),
-        siblings: 0,
+        ..v1::KeyValue::default()
     }
 }
 
@@ -35,15 +35,6 @@ pub fn value(reading: &Reading) -> Option<v1::TypedValue> {
         }
     };
     Some(v1::TypedValue { value: Some(value) })
-}
-
-/// The value of a typed key in a scan row: a counter's sum in decimal. It is empty for a set or a map, whose
-/// contents a get returns.
-pub fn row_value(typed: &v1::TypedValue) -> Bytes {
-    match &typed.value {
-        Some(typed_value::Value::Counter(sum)) => Bytes::from(sum.to_string()),
-        Some(typed_value::Value::Set(_) | typed_value::Value::Map(_)) | None => Bytes::new(),
-    }
 }
 
 fn field((name, field_value): (&Bytes, &Field)) -> typed_value::Field {

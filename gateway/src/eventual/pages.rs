@@ -2,17 +2,18 @@
 
 use bytes::Bytes;
 use quorate_cluster::catalog::RangeView;
-use quorate_eventual::{EventualError, ScanResult};
+use quorate_eventual::ScanResult;
 use quorate_proto::v1;
 use quorate_types::Copies;
 use quorate_types::causal::KeyState;
 
 use super::fallback_name;
+use crate::causality::row::without_contents;
 use crate::causality::session::describe_missing;
-use crate::causality::typed;
 use crate::eventual::EventualPath;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
+use crate::request::key::KeyRef;
 use crate::request::receipt::as_micros;
 use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::strong::range_page::{Bounds, MORE, PageLimit, Scan};
@@ -38,11 +39,10 @@ impl EventualPath {
             let done = done.map_err(|error| self.router.convert_read_error(error, range.id))?;
             let mut entries = Vec::with_capacity(done.rows.len());
             for (key, state) in &done.rows {
-                entries.extend(self.eventual_row(scan, key, state)?);
+                entries.extend(self.eventual_row(scan, range, key, state)?);
             }
             // Merging replicas with different keys can yield more rows than each was asked for.
-            let has_more = done.resume.is_some() || entries.len() > limit.rows;
-            entries.truncate(limit.rows);
+            let has_more = scan.truncate(&mut entries, limit) || done.resume.is_some();
             if entries.is_empty()
                 && let Some(resume) = done.resume.clone()
             {
@@ -65,40 +65,22 @@ impl EventualPath {
         }
     }
 
-    /// A scan row: the first value that a get would return, a counter's sum, or, for other typed keys, only
-    /// the key.
+    /// The row of an encoded key; `None`: it has no visible value.
     fn eventual_row(
         &self,
         scan: &Scan<'_>,
+        range: &RangeView,
         key: &Bytes,
         state: &KeyState,
     ) -> Result<Option<v1::KeyValue>, GatewayError> {
-        let options = &scan.keyspace.options;
-        let decoded = quorate_types::decode_key(&options.partitioning, key);
-        let Some((_, user_key)) = decoded else {
+        let keyspace = scan.keyspace;
+        let decoded = quorate_types::decode_key(&keyspace.options.partitioning, key);
+        let Some((_, user_key)) = &decoded else {
             return Err(GatewayError::internal("failed to decode a stored key"));
         };
-        let reading =
-            quorate_types::causal::evaluate(options.conflict, state, self.node.expiry_clock());
-        let reading = reading.map_err(EventualError::from)?;
-        let mut row = typed::values(&user_key, &reading).into_iter().next();
-        if let Some(row) = &mut row {
-            let others = reading.values().len().saturating_sub(1);
-            row.siblings = u32::try_from(others).unwrap_or(u32::MAX);
-        }
-        if row.is_none()
-            && let Some(typed) = typed::value(&reading)
-        {
-            row = Some(v1::KeyValue {
-                key: user_key,
-                value: typed::row_value(&typed),
-                ..v1::KeyValue::default()
-            });
-        }
-        if let Some(row) = row.as_mut().filter(|_| scan.keys_only) {
-            row.value = Bytes::new();
-        }
-        Ok(row)
+        let key_ref = KeyRef { keyspace, range, user_key, key: key.clone() };
+        let row = self.causality.key_view(&key_ref, state)?.into_row();
+        Ok(if scan.keys_only { row.map(without_contents) } else { row })
     }
 
     /// The receipt of a page from the eventual store.

@@ -3,7 +3,7 @@
 use prost::Message;
 use quorate_proto::internal::{KeySpan, KeySpans};
 use quorate_proto::v1;
-use quorate_types::{Revision, boxed_future};
+use quorate_types::{ConflictPolicy, Revision, boxed_future};
 
 use crate::operations::Operations;
 use crate::query::aggregate::{Aggregation, fingerprint_of};
@@ -41,6 +41,14 @@ impl Operations {
             let problem =
                 "covers secrets, whose values replicas cannot read; exclude them, or use a scan";
             return Err(GatewayError::field("prefix", problem));
+        }
+        let policy = keyspace.options.conflict;
+        if aggregation.reads_values() && matches!(policy, ConflictPolicy::Set | ConflictPolicy::Map)
+        {
+            let problem = format!(
+                "has conflict policy {policy}, whose values expressions cannot read; use a scan"
+            );
+            return Err(GatewayError::field("keyspace", problem));
         }
         let fingerprint = fingerprint_of(&request, keyspace);
         let (spans, earlier) =

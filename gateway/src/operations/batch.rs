@@ -12,6 +12,7 @@ use quorate_types::{Effect, boxed_future};
 use tokio::sync::Mutex;
 use tokio::task::unconstrained;
 
+use crate::causality::row::row_of_get;
 use crate::operations::Operations;
 use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
 use crate::request::context::Context;
@@ -205,18 +206,15 @@ impl Operations {
                 };
                 let mut response: v1::GetResponse =
                     self.execute_as_request(Request::Get(get), context).await?;
-                if !response.siblings.is_empty() || response.typed.is_some() {
+                let (found, has_siblings) = (response.found, !response.siblings.is_empty());
+                let (mut receipt, mut entry) = (response.receipt.take(), row_of_get(response));
+                if has_siblings {
                     // Copy the parts that are kept, so that they do not keep the peer's whole response in
                     // memory.
-                    (response.entry, response.receipt) =
-                        (response.entry.map(detached), response.receipt.map(detached));
+                    (entry, receipt) = (entry.map(detached), receipt.map(detached));
                 }
-                let result = v1::OperationResult {
-                    found: response.found,
-                    entry: response.entry,
-                    ..v1::OperationResult::default()
-                };
-                Ok((result, response.receipt))
+                let result = v1::OperationResult { found, entry, ..v1::OperationResult::default() };
+                Ok((result, receipt))
             }
             None => Err(GatewayError::field("operations", "specify one of put, delete, get")),
         }

@@ -13,6 +13,7 @@ use quorate_storage::engine::{HistoryEntry, Version};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Api, Effect, KeyspaceOptions, Revision, boxed_future};
 
+use crate::causality::row::earlier_row;
 use crate::causality::session::Observed;
 use crate::operations::Operations;
 use crate::request::budget::{PAGE_MAX_BYTES, PageBudget};
@@ -23,7 +24,6 @@ use crate::request::key::any_keyspace;
 use crate::request::ladder::run_ladder;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
-use crate::request::response::earlier_key_value;
 use crate::request::{consistency, validate};
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams};
@@ -185,7 +185,7 @@ fn history_entry(
 ) -> Result<v1::history_response::Entry, GatewayError> {
     let deleted = entry.value.is_none();
     let mut version = match entry.value {
-        Some(version) => earlier_key_value(options.conflict, user_key.clone(), version)?,
+        Some(version) => earlier_row(options.conflict, user_key.clone(), version)?,
         None => v1::KeyValue {
             key: user_key.clone(),
             revision: entry.revision,

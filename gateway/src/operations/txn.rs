@@ -8,7 +8,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::validate;
-use crate::strong::operations::check_puts_allowed;
+use crate::strong::operations::{check_compares_allowed, check_puts_allowed};
 use crate::strong::write::write_context;
 
 impl Operations {
@@ -28,6 +28,7 @@ impl Operations {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let options = keyspace.write_options();
         validate::transaction(&request, &options)?;
+        check_compares_allowed(&request.compare, &keyspace.options)?;
         for (list, operations) in [("then", &request.then), ("otherwise", &request.otherwise)] {
             check_puts_allowed(list, operations, &keyspace.options)?;
         }

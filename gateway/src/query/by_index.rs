@@ -20,10 +20,11 @@ use crate::request::budget::{PageBudget, field_bytes};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::page_token::Fingerprint;
+use crate::request::response::entry_bytes;
 use crate::routing::RANGE_CONCURRENCY_MAX;
 use crate::scan::page_level::EarlierPages;
 use crate::scan::surplus::{Surplus, beyond_page};
-use crate::scan::{merge_receipts, ranges_within, row_bytes};
+use crate::scan::{merge_receipts, ranges_within};
 use crate::strong::range_page::{PageLimit, Scan};
 
 /// Maximum number of follow-up fetches for one page, after every range was asked once.
@@ -63,7 +64,7 @@ fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
     let mut rows: Vec<_> = sources.iter_mut().flat_map(|source| &mut source.rows).collect();
     rows.sort_by(|left, right| left.0.cmp(&right.0));
     let beyond = beyond_page(rows, page_bytes, |(_, row, term)| {
-        row_bytes(row) + super::range_rows::term_bytes(term)
+        entry_bytes(row) + super::range_rows::term_bytes(term)
     });
     for (_, row, term) in beyond {
         (row.value, *term) = (Bytes::new(), v1::Term::default());
@@ -129,7 +130,7 @@ impl Queries {
                     heads.push(Reverse((head, source_index)));
                     break;
                 }
-                remaining.subtract_row(row_bytes(&row) + super::range_rows::term_bytes(&term));
+                remaining.subtract_row(entry_bytes(&row) + super::range_rows::term_bytes(&term));
                 page.entries.push(row);
                 page.terms.push(term);
             } else {

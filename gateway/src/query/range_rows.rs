@@ -21,15 +21,15 @@ use quorate_types::query::{IndexPlace, Term, TermSpan};
 use quorate_types::{Copies, KeyInterval, Revision};
 
 use crate::causality::key_view::KeyView;
+use crate::causality::row;
 use crate::causality::session::Observed;
 use crate::query::Queries;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::receipt;
-use crate::request::response::key_value;
+use crate::request::response::entry_bytes;
 use crate::routing::leader::AttemptError;
-use crate::scan::row_bytes;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::read_point::ReadSnapshot;
 
@@ -79,7 +79,8 @@ impl<'a> Lookup<'a> {
     /// The row for an entry, if one of the key's visible values has the entry's term, and the query asks for
     /// it.
     fn row(&self, stored_term: &Bytes, key: KeyView) -> Option<(v1::KeyValue, Term)> {
-        let siblings = u32::try_from(key.siblings.len()).unwrap_or(u32::MAX);
+        let counted = key.entry.as_ref().map_or(0, |first| first.siblings as usize);
+        let siblings = key.siblings.len().max(counted);
         let others = key.siblings.into_iter().filter(|_| !self.first_values);
         key.entry.into_iter().chain(others).find_map(|row| {
             let term = self.index.engine_index.term(&row.key, &row.value)?;
@@ -88,7 +89,7 @@ impl<'a> Lookup<'a> {
             let is_requested = spans.any(|(start, end)| (start..end).contains(&&encoded));
             let matches = is_requested && term.stored() == *stored_term;
             (matches || is_planted(Bug::TrustEntries))
-                .then_some((v1::KeyValue { siblings, ..row }, term))
+                .then(|| (row::row(row, siblings, None), term))
         })
     }
 }
@@ -188,7 +189,7 @@ impl<'a> ResponseBuilder<'a> {
                     row.value = Bytes::new();
                 }
                 let term = term_to_wire(Some(term));
-                self.remaining.subtract_row(row_bytes(&row) + term_bytes(&term));
+                self.remaining.subtract_row(entry_bytes(&row) + term_bytes(&term));
                 self.page.entries.push(row);
                 self.page.terms.push(term);
             }
@@ -296,11 +297,12 @@ impl Queries {
                     Some(at) => table.get_at(&key_ref.key, at.0),
                     None => table.get(&key_ref.key),
                 };
-                let mut version = version.map_err(from_engine_error)?;
+                let version = version.map_err(from_engine_error)?;
                 if lookup.first_values {
-                    version =
-                        reader.first_value(&key_ref.key, version).map_err(from_engine_error)?;
-                    let entry = version.map(|it| key_value(key_ref.user_key.clone(), it));
+                    let visible =
+                        reader.evaluate(&key_ref.key, version).map_err(from_engine_error)?;
+                    let row = visible.map(|it| row::committed_row(key_ref.user_key.clone(), it));
+                    let entry = row.transpose()?;
                     return Ok(KeyView { entry, ..KeyView::default() });
                 }
                 self.causality.version_view(key_ref, version, reader)

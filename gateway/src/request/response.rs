@@ -4,13 +4,11 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_raft::machine::evaluate_key;
 use quorate_storage::engine::Version;
-use quorate_types::{ConflictPolicy, Effect};
+use quorate_types::Effect;
 
 use crate::request::budget::is_omitted;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::from_engine_error;
 
 /// The result of a request inside the gateway. A response has over 500 bytes and a request almost 300, and every
 /// `async fn` that takes or returns one by value copies it. Requests are therefore borrowed, and responses boxed.
@@ -116,24 +114,16 @@ pub fn payload_bytes(response: &Response) -> usize {
     }
 }
 
+/// A set or map counts with its encoding, because it can have thousands of parts of a few bytes.
 fn typed_bytes(typed: Option<&v1::TypedValue>) -> usize {
-    use v1::typed_value::Value;
-    match typed.and_then(|typed| typed.value.as_ref()) {
-        Some(Value::Set(set)) => set.elements.iter().map(Bytes::len).sum(),
-        Some(Value::Map(map)) => map.fields.iter().map(field_bytes).sum(),
-        Some(Value::Counter(_)) | None => 0,
-    }
+    let is_counter =
+        |it: &&v1::TypedValue| matches!(it.value, Some(v1::typed_value::Value::Counter(_)));
+    typed.filter(|it| !is_counter(it)).map_or(0, Message::encoded_len)
 }
 
-fn field_bytes(field: &v1::typed_value::Field) -> usize {
-    let lists = field.values.iter().chain(&field.elements);
-    let inner: usize = field.fields.iter().map(field_bytes).sum();
-    field.name.len() + lists.map(Bytes::len).sum::<usize>() + inner
-}
-
-/// Bytes of a row's key and value.
+/// Bytes of a row's key and its value, set or map.
 pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
-    entry.key.len() + entry.value.len()
+    entry.key.len() + entry.value.len() + typed_bytes(entry.typed.as_deref())
 }
 
 /// Attaches a guard to a response's bytes. It is dropped with them, once the response has been encoded for a
@@ -238,16 +228,6 @@ pub(crate) fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect
     }
 }
 
-/// Converts a stored version to protobuf, as a get showed it before any of its values expired.
-pub(crate) fn earlier_key_value(
-    policy: ConflictPolicy,
-    key: Bytes,
-    version: Version,
-) -> Result<v1::KeyValue, GatewayError> {
-    let shown = evaluate_key(policy, &key, version, |_| false).map_err(from_engine_error)?;
-    Ok(shown.map(|it| key_value(key, it.version)).unwrap_or_default())
-}
-
 /// Converts a plain or evaluated version of a key to protobuf.
 pub(crate) fn key_value(key: Bytes, version: Version) -> v1::KeyValue {
     v1::KeyValue {
@@ -255,8 +235,7 @@ pub(crate) fn key_value(key: Bytes, version: Version) -> v1::KeyValue {
         value: version.value,
         revision: version.revision,
         expires_at: version.expiry.unwrap_or(0),
-        dot: String::new(),
-        siblings: 0,
+        ..v1::KeyValue::default()
     }
 }
 

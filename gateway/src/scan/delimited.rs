@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::page_level::EarlierPages;
 use super::{PageRows, Scanner};
 use crate::request::errors::GatewayError;
+use crate::request::response::entry_bytes;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 
 /// Longest delimiter.
@@ -87,7 +88,7 @@ impl Scanner {
                 if prefix.is_some() && prefix.as_ref() == page.prefixes.last() {
                     continue;
                 }
-                let bytes = entry.key.len() + entry.value.len() + ROW_OVERHEAD_BYTES;
+                let bytes = entry_bytes(&entry) + ROW_OVERHEAD_BYTES;
                 if page.len() == limit.rows || page.len() > 0 && bytes > bytes_left {
                     return Ok(page);
                 }

@@ -82,7 +82,7 @@ impl Merge {
             rows.reverse();
         }
         for row in beyond_page(rows, page_bytes, |row| entry_bytes(row)) {
-            row.value = Bytes::new();
+            (row.value, row.typed) = (Bytes::new(), None);
         }
     }
 

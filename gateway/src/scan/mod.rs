@@ -37,7 +37,7 @@ use crate::request::budget::PageBudget;
 use crate::request::consistency::ReadPlan;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
-use crate::request::response::OperationResponse;
+use crate::request::response::{OperationResponse, entry_bytes};
 use crate::request::{consistency, receipt, validate};
 use crate::routing::leader::AttemptError;
 use crate::routing::{RANGE_CONCURRENCY_MAX, Router};
@@ -371,7 +371,7 @@ impl Scanner {
             page_rows.receipts.push(std::mem::take(page.receipt()));
             remaining.rows = remaining.rows.saturating_sub(page.entries.len());
             remaining.bytes =
-                remaining.bytes.saturating_sub(page.entries.iter().map(row_bytes).sum());
+                remaining.bytes.saturating_sub(page.entries.iter().map(entry_bytes).sum());
             page_rows.entries.extend(page.entries);
             if page_rows.has_more {
                 break;
@@ -418,7 +418,7 @@ impl Scanner {
         while page_rows.entries.len() < limit.rows && bytes < limit.bytes {
             match merge.next() {
                 Next::Row(row) => {
-                    bytes += row_bytes(&row);
+                    bytes += entry_bytes(&row);
                     page_rows.entries.push(row);
                 }
                 Next::Fetch(source) => {
@@ -485,10 +485,6 @@ fn add_page(
     }
     let has_more = !page.next_page_token.is_empty();
     merge.fill(source, page.entries, has_more);
-}
-
-pub(crate) fn row_bytes(row: &v1::KeyValue) -> usize {
-    row.key.len() + row.value.len()
 }
 
 pub(crate) fn no_history(scan: &Scan<'_>) -> GatewayError {

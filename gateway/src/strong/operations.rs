@@ -12,10 +12,9 @@ use quorate_raft::machine::{ApplyOutcome, GetReader, Results, TxnResult};
 use quorate_storage::engine::Version;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, ReadLevel, Revision};
 
-use crate::request::budget::omitted_result;
+use crate::causality::row::operation_result;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
-use crate::request::response::key_value;
 use crate::request::validate;
 use crate::strong::read_point::ReadSnapshot;
 use crate::strong::write::check_put_allowed;
@@ -29,6 +28,27 @@ pub(crate) fn check_puts_allowed(
     for (index, operation) in operations.iter().enumerate() {
         if let Some(Op::Put(put)) = &operation.operation {
             validate::with_list_index(list, index, check_put_allowed(&put.key, options))?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects comparisons with the value of a counter, set or map, of which the log compares only one part.
+pub(crate) fn check_compares_allowed(
+    compares: &[v1::Compare],
+    options: &KeyspaceOptions,
+) -> Result<(), GatewayError> {
+    for (index, compare) in compares.iter().enumerate() {
+        let state = compare.expect.as_ref().and_then(|expect| expect.state.as_ref());
+        if matches!(state, Some(v1::expect::State::Value(_)))
+            && check_put_allowed(&compare.key, options).is_err()
+        {
+            let problem = format!(
+                "the value of a {} cannot be compared; compare its revision",
+                options.conflict
+            );
+            let refusal = Err(GatewayError::field("expect", problem));
+            return validate::with_list_index("compare", index, refusal);
         }
     }
     Ok(())
@@ -61,9 +81,16 @@ impl EncodedOperation {
         matches!(self.operation.operation, Some(Op::Put(_)))
     }
 
+    /// The TTL of a put in microseconds; zero: none.
+    pub(crate) fn ttl_us(&self, keyspace: &KeyspaceView) -> u64 {
+        let Some(Op::Put(put)) = &self.operation.operation else { return 0 };
+        let options = &keyspace.write_options();
+        validate::put_ttl("put.ttl_ms", put.ttl_ms, &put.key, put.lease, options).unwrap_or(0)
+    }
+
     /// Converts the range's result to the client's.
     pub(crate) fn result(&self, result: TxnResult) -> v1::OperationResult {
-        result_of(result, self)
+        operation_result(self.user_key(), result)
     }
 
     pub(crate) fn user_key(&self) -> Bytes {
@@ -75,22 +102,17 @@ impl EncodedOperation {
         use transaction_operation::Operation;
         let key = self.key.clone();
         let operation = match &self.operation.operation {
-            Some(Op::Put(put)) => {
-                let options = &keyspace.write_options();
-                let ttl = validate::put_ttl("put.ttl_ms", put.ttl_ms, &put.key, put.lease, options)
-                    .unwrap_or(0);
-                Some(Operation::Put(Write {
-                    key,
-                    value: put.value.clone(),
-                    ttl,
-                    seen: Bytes::new(),
-                    lease: self.attach.lease,
-                    lease_granted: self.attach.granted,
-                    keeps_unseen: false,
-                    keeps_ttl: false,
-                    expires_at: 0,
-                }))
-            }
+            Some(Op::Put(put)) => Some(Operation::Put(Write {
+                key,
+                value: put.value.clone(),
+                ttl: self.ttl_us(keyspace),
+                seen: Bytes::new(),
+                lease: self.attach.lease,
+                lease_granted: self.attach.granted,
+                keeps_unseen: false,
+                keeps_ttl: false,
+                expires_at: 0,
+            })),
             Some(Op::Delete(_)) => Some(Operation::Delete(key)),
             Some(Op::Get(_)) => Some(Operation::Get(key)),
             None => None,
@@ -121,8 +143,8 @@ pub(crate) fn read_atomically(
     let mut reader = GetReader::new(Results::Wanted);
     let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));
-        let result = reader
-            .get(&get.key, || state.first_value(&get.key, versions.next().unwrap_or(Ok(None))?));
+        let result =
+            reader.get(&get.key, || state.evaluate(&get.key, versions.next().unwrap_or(Ok(None))?));
         Ok(get.result(result.map_err(from_engine_error)?))
     });
     results.collect()
@@ -140,21 +162,9 @@ pub(crate) fn results(
     match outcome {
         ApplyOutcome::Transacted { results, .. } if results.len() == operations.len() => {
             let pairs = results.into_iter().zip(operations);
-            Ok(pairs.map(|(result, operation)| result_of(result, operation)).collect())
+            Ok(pairs.map(|(result, operation)| operation.result(result)).collect())
         }
         _ => reconstruct_results(operations, revision, group, policy),
-    }
-}
-
-fn result_of(result: TxnResult, operation: &EncodedOperation) -> v1::OperationResult {
-    if result.is_omitted {
-        return omitted_result();
-    }
-    v1::OperationResult {
-        found: result.found,
-        entry: result.version.map(|(_, version)| key_value(operation.user_key(), version)),
-        revision: result.revision.0,
-        error: None,
     }
 }
 
@@ -170,7 +180,7 @@ fn reconstruct_results(
     let state = group.reader(policy, revision);
     let version_at = |key: &Bytes, revision| {
         let version = group.table().get_at(key, revision);
-        version.and_then(|it| state.first_value(key, it)).map_err(from_engine_error)
+        version.and_then(|it| state.evaluate(key, it)).map_err(from_engine_error)
     };
     let mut reader = GetReader::new(Results::Wanted);
     // The final version of each key that the list puts, without its value.
@@ -185,10 +195,10 @@ fn reconstruct_results(
                 // Only the last put of a key is stored. Use that version with this put's value.
                 let current = final_versions.entry(key).or_insert_with(|| {
                     let current = version_at(key, revision.0).ok().flatten();
-                    current.map(|current| Version { value: Bytes::new(), ..current })
+                    current.map(|current| Version { value: Bytes::new(), ..current.version })
                 });
                 let value = put.value.clone();
-                reader.set(key, current.clone().map(|current| Version { value, ..current }));
+                reader.set(key, current.clone().map(|current| Version { value, ..current }.into()));
                 written(false)
             }
             Some(Op::Delete(_)) => match reader.delete(key, before) {
@@ -206,7 +216,7 @@ fn reconstruct_results(
                 result => result?,
             },
         };
-        results.push(result_of(result, operation));
+        results.push(operation.result(result));
     }
     Ok(results)
 }

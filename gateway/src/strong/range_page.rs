@@ -12,12 +12,12 @@ use quorate_types::{
     ConflictPolicy, Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, user_interval,
 };
 
+use crate::causality::row::{committed_key_row, committed_row};
 use crate::causality::session::{Observed, ReadRequirement, Session, consistency_of};
+use crate::request::budget::PageBudget;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
-use crate::request::key::KeyRef;
-use crate::request::response::key_value;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams};
 use crate::strong::StrongPath;
@@ -201,6 +201,30 @@ impl Scan<'_> {
         }
     }
 
+    /// The row of an encoded key; `None`: its values have expired.
+    fn committed_row(
+        &self,
+        key: &Bytes,
+        version: Version,
+        reader: &CommittedReader<'_>,
+    ) -> Result<Option<v1::KeyValue>, GatewayError> {
+        let user_key =
+            key.slice(self.keyspace.options.partitioning.prefix_bytes().min(key.len())..);
+        match reader.evaluate(key, Some(version)).map_err(from_engine_error)? {
+            None => Ok(None),
+            Some(visible) if self.keys_only => Ok(Some(committed_key_row(user_key, visible))),
+            Some(visible) => committed_row(user_key, visible).map(Some),
+        }
+    }
+
+    /// Removes the rows of a range's page that exceed `limit` or a message. Returns whether there were any.
+    pub(crate) fn truncate(&self, rows: &mut Vec<v1::KeyValue>, limit: PageLimit) -> bool {
+        let has_more = rows.len() > limit.rows.max(1);
+        rows.truncate(limit.rows.max(1));
+        // One set or map can fill a message, which no plain value does.
+        self.keyspace.options.conflict.is_typed() && PageBudget::truncate(rows) || has_more
+    }
+
     /// Builds the request to another node.
     pub(crate) fn to_wire(
         &self,
@@ -250,35 +274,6 @@ impl StrongPath {
         Ok(snapshot)
     }
 
-    /// A scan's row: the first value that a get would return, a counter's sum, or only the key of a set or map.
-    fn committed_row(
-        &self,
-        scan: &Scan<'_>,
-        range: &RangeView,
-        key: Bytes,
-        version: Version,
-        reader: &CommittedReader<'_>,
-    ) -> Result<Option<v1::KeyValue>, GatewayError> {
-        let (keyspace, options) = (scan.keyspace, &scan.keyspace.options);
-        let user_key = key.slice(options.partitioning.prefix_bytes().min(key.len())..);
-        let is_typed = options.conflict.is_typed();
-        if is_typed && !scan.keys_only {
-            let key_ref = KeyRef { keyspace, range, user_key: &user_key, key };
-            let view = self.causality.version_view(&key_ref, Some(version), reader)?;
-            return Ok(view.entry.is_some().then(|| view.into_row()));
-        }
-        let shown = reader.evaluate(&key, Some(version)).map_err(from_engine_error)?;
-        Ok(shown.map(|shown| {
-            let mut row = key_value(user_key, shown.version);
-            row.siblings =
-                if is_typed { 0 } else { u32::try_from(shown.siblings).unwrap_or(u32::MAX) };
-            if scan.keys_only {
-                row.value = Bytes::new();
-            }
-            row
-        }))
-    }
-
     pub(crate) async fn read_local_page(
         &self,
         scan: &Scan<'_>,
@@ -298,7 +293,7 @@ impl StrongPath {
             let reader = read.reader(group, scan.keyspace.options.conflict, scan.level);
             let mut entries = Vec::with_capacity(page.rows.len());
             for (key, version) in page.rows {
-                entries.extend(self.committed_row(scan, range, key, version, &reader)?);
+                entries.extend(scan.committed_row(&key, version, &reader)?);
             }
             match page.resume {
                 Some(resume) if entries.is_empty() && bounds.reverse => request.end = resume,
@@ -311,8 +306,7 @@ impl StrongPath {
             request.rows_max = request.rows_max.max(SKIP_STEP_ROWS);
             tokio::task::yield_now().await;
         };
-        let has_more = resume.is_some() || entries.len() > limit.rows.max(1);
-        entries.truncate(limit.rows.max(1));
+        let has_more = scan.truncate(&mut entries, limit) || resume.is_some();
         let context = &scan.context;
         Ok(v1::ScanResponse {
             entries,

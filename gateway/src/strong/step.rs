@@ -22,11 +22,11 @@ use quorate_raft::{Group, ProposeError};
 use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future, probe};
 use tokio::time::Instant;
 
+use crate::causality::row::operation_result;
 use crate::request::budget::{omitted_error, omitted_result};
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
 use crate::request::request_ids::command_without_id;
-use crate::request::response::key_value;
 use crate::routing::attempt::{self, Policy, Prefer};
 use crate::routing::leader::AttemptError;
 use crate::strong::StrongPath;
@@ -376,10 +376,6 @@ fn results_to_wire(results: &[TxnResult]) -> Vec<v1::OperationResult> {
 
 /// Converts a result to protobuf, keeping the encoded key.
 fn result_to_wire(result: &TxnResult) -> v1::OperationResult {
-    let entry = result.version.clone();
-    v1::OperationResult {
-        found: result.found,
-        entry: entry.map(|(key, version)| key_value(key, version)),
-        ..v1::OperationResult::default()
-    }
+    let key = result.read.as_ref().map(|(key, _)| key.clone());
+    operation_result(key.unwrap_or_default(), result.clone())
 }

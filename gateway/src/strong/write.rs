@@ -8,9 +8,9 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::EventualError;
 use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
+use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, VisibleKey};
 use quorate_raft::{CommittedProposal, Group, ProposeError};
-use quorate_storage::engine::{EngineError, Version};
+use quorate_storage::engine::EngineError;
 use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError, log_dot};
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
@@ -18,6 +18,7 @@ use quorate_types::{
     KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
 };
 
+use crate::causality::row::committed_row;
 use crate::causality::session::{Observed, Session};
 use crate::causality::write_context::WrittenKey;
 use crate::planted_bugs;
@@ -29,7 +30,7 @@ use crate::request::key::{KeyRef, identity_of, range_of};
 use crate::request::put_expiry::{Expiry, LogExpiry};
 use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::{WriteId, command_with_id, handle, request_id_to_wire};
-use crate::request::response::{OperationResponse, key_value};
+use crate::request::response::OperationResponse;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams, is_range_decision};
 use crate::strong::StrongPath;
@@ -539,7 +540,7 @@ fn deleted(
         ApplyOutcome::Compared { succeeded: true, .. } => 1,
         ApplyOutcome::Compared { succeeded: false, current } => {
             let current =
-                current.as_ref().map_or(Revision::ZERO, |version| Revision(version.revision));
+                current.as_ref().map_or(Revision::ZERO, |it| Revision(it.version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
         ApplyOutcome::Deduplicated { succeeded: true, deleted, .. } => {
@@ -551,7 +552,7 @@ fn deleted(
         }
         ApplyOutcome::Deduplicated { succeeded: false, .. } if !expected.is_none() => {
             let current = compared_version(&committed, key)?;
-            let current = current.map_or(Revision::ZERO, |version| Revision(version.revision));
+            let current = current.map_or(Revision::ZERO, |it| Revision(it.version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
         ApplyOutcome::Deduplicated { deleted, .. } => *deleted,
@@ -578,14 +579,14 @@ fn deleted(
 fn compared_version(
     committed: &CommittedWrite<'_>,
     key_ref: &KeyRef<'_>,
-) -> Result<Option<Version>, GatewayError> {
+) -> Result<Option<VisibleKey>, GatewayError> {
     let (group, key, at) = (committed.group, &key_ref.key, committed.receipt.revision);
     let version = match group.table().get_at(key, at) {
         Err(EngineError::BelowFloor { .. }) => group.table().get(key),
         version => version,
     };
     let reader = group.reader(key_ref.keyspace.options.conflict, Revision(at));
-    version.and_then(|it| reader.first_value(key, it)).map_err(from_engine_error)
+    version.and_then(|it| reader.evaluate(key, it)).map_err(from_engine_error)
 }
 
 fn compare_and_set_response(
@@ -609,7 +610,7 @@ fn compare_and_set_response(
     Ok(v1::CompareAndSetResponse {
         succeeded,
         revision: if succeeded { committed.receipt.revision } else { 0 },
-        current: current.map(|version| key_value(key.user_key.clone(), version)),
+        current: current.map(|it| committed_row(key.user_key.clone(), it)).transpose()?,
         receipt: Some(committed.receipt),
     })
 }

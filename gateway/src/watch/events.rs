@@ -26,10 +26,11 @@ use super::tentative::{
     tentative_request_from_wire,
 };
 use super::{MESSAGE_BYTES_MAX, interval_within, position_from_wire, position_to_wire};
+use crate::causality::row::earlier_row;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
-use crate::request::response::{earlier_key_value, key_value};
+use crate::request::response::{entry_bytes, key_value};
 use crate::watch::Watches;
 
 /// Maximum time that a peer may ask this node to wait for events.
@@ -536,15 +537,13 @@ fn previous(
     let before = group.table().get_at(key, revision.saturating_sub(1));
     match before {
         Ok(None) => Ok(0),
-        Ok(Some(version)) if size + version.value.len() > EVENT_BYTES_MAX => {
-            wire_event.previous_omitted = true;
-            Ok(0)
-        }
         Ok(Some(version)) => {
-            let bytes = version.value.len();
-            wire_event.previous =
-                Some(earlier_key_value(keyspace.options.conflict, user_key, version)?);
-            Ok(bytes)
+            // A watch must get past a version that cannot be read, such as a counter that has overflowed.
+            let row = earlier_row(keyspace.options.conflict, user_key, version).ok();
+            let bytes = row.as_ref().map_or(0, |row| entry_bytes(row) - row.key.len());
+            wire_event.previous = row.filter(|_| size + bytes <= EVENT_BYTES_MAX);
+            wire_event.previous_omitted = wire_event.previous.is_none();
+            Ok(if wire_event.previous_omitted { 0 } else { bytes })
         }
         Err(EngineError::BelowFloor { .. }) => {
             wire_event.previous_omitted = true;

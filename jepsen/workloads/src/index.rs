@@ -162,8 +162,6 @@ impl Index {
         let mut scanned: Vec<Entry> = client.scan_all(options.scan).try_collect().await.ok()?;
         for rows in [&mut indexed, &mut scanned] {
             rows.sort_by(|one, other| one.key.cmp(&other.key));
-            // Only a scan counts a key's siblings.
-            rows.iter_mut().for_each(|row| row.siblings = 0);
         }
         if indexed != scanned {
             let lacking = |all: &[Entry], other: &[Entry]| {

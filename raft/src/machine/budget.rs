@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_storage::engine::Version;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 
-use super::TxnResult;
+use super::{TxnResult, VisibleKey};
 
 /// Whether a caller on this node waits for the results of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +59,7 @@ impl ByteBudget {
 #[derive(Debug)]
 pub struct GetReader {
     budget: ByteBudget,
-    cache: BTreeMap<Bytes, Option<Version>>,
+    cache: BTreeMap<Bytes, Option<VisibleKey>>,
 }
 
 impl GetReader {
@@ -81,7 +80,7 @@ impl GetReader {
     pub fn get<E>(
         &mut self,
         key: &Bytes,
-        read: impl FnOnce() -> Result<Option<Version>, E>,
+        read: impl FnOnce() -> Result<Option<VisibleKey>, E>,
     ) -> Result<TxnResult, E> {
         let omitted = TxnResult { is_omitted: true, ..TxnResult::default() };
         if self.budget.is_exceeded() {
@@ -90,14 +89,14 @@ impl GetReader {
         if !self.cache.contains_key(key) {
             self.set(key, read()?);
         }
-        let version = self.cache.get(key).cloned().flatten();
-        let bytes = version.as_ref().map_or(0, |it| key.len() + it.value.len());
+        let visible = self.cache.get(key).and_then(Option::as_ref);
+        let bytes = visible.map_or(0, |it| key.len() + it.returned_bytes());
         if !self.budget.charge(bytes) {
             return Ok(omitted);
         }
         Ok(TxnResult {
-            found: version.is_some(),
-            version: version.map(|version| (key.clone(), version)),
+            found: visible.is_some(),
+            read: visible.map(|it| (key.clone(), it.clone())),
             ..TxnResult::default()
         })
     }
@@ -110,16 +109,15 @@ impl GetReader {
     pub fn delete<E>(
         &mut self,
         key: &Bytes,
-        read: impl FnOnce() -> Result<Option<Version>, E>,
+        read: impl FnOnce() -> Result<Option<VisibleKey>, E>,
     ) -> Result<bool, E> {
         let before = self.cache.insert(key.clone(), None);
         Ok(before.map_or_else(read, Ok)?.is_some())
     }
 
-    /// Sets what later gets of `key` return. Results show no siblings, so these are dropped.
-    pub fn set(&mut self, key: &Bytes, version: Option<Version>) {
-        let version = version.map(|it| Version { causal: None, ..it });
-        self.cache.insert(key.clone(), version);
+    /// Sets what later gets of `key` return.
+    pub fn set(&mut self, key: &Bytes, visible: Option<VisibleKey>) {
+        self.cache.insert(key.clone(), visible);
     }
 
     /// Makes the next get of `key` read it again.

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Dot, Dots, ExpiryRule, KeyState, Lifetime, Value, count_writes, evaluate,
+    Dot, Dots, EvaluateError, ExpiryRule, KeyState, Lifetime, Reading, Value, count_writes,
+    evaluate,
 };
 use quorate_types::{ConflictPolicy, ExpiryClock, Revision, Timestamp};
 
@@ -23,9 +24,35 @@ pub struct VisibleKey {
     pub last_expiry: Option<u64>,
     /// The size of all its values, in bytes.
     pub value_bytes: usize,
+    /// The policy and the parts of a counter, set or map. Only readers need them merged.
+    parts: Option<Box<(ConflictPolicy, KeyState)>>,
+}
+
+impl From<Version> for VisibleKey {
+    /// A key with only the value of this version.
+    fn from(version: Version) -> VisibleKey {
+        VisibleKey::as_stored(version, 0)
+    }
 }
 
 impl VisibleKey {
+    /// Whether it is a counter, set or map. The payload in `version` is then the encoding of one part.
+    pub fn is_typed(&self) -> bool {
+        self.parts.is_some()
+    }
+
+    /// The merged value of a counter, set or map, or why a get of it fails. `None` for a plain key.
+    pub fn typed_reading(&self) -> Option<Result<Reading, EvaluateError>> {
+        let (policy, state) = self.parts.as_deref()?;
+        Some(evaluate(*policy, state, ExpiryClock::BEFORE_ALL))
+    }
+
+    /// The size of what a reader returns of it, in bytes: its first value, or all its parts.
+    pub(super) fn returned_bytes(&self) -> usize {
+        let Some((_, state)) = self.parts.as_deref() else { return self.version.value.len() };
+        self.value_bytes + state.live().len() * size_of::<(Dot, Value)>()
+    }
+
     /// A version whose value stands for the key.
     fn as_stored(version: Version, siblings: usize) -> VisibleKey {
         let (last_expiry, value_bytes) = (version.expiry, version.value.len());
@@ -34,6 +61,7 @@ impl VisibleKey {
             siblings,
             last_expiry,
             value_bytes,
+            parts: None,
         }
     }
 }
@@ -89,6 +117,7 @@ pub fn evaluate_key(
         siblings: shown.len() - 1,
         last_expiry,
         value_bytes: shown.iter().map(|(value, _)| value.len()).sum(),
+        parts: policy.is_typed().then(|| Box::new((policy, state))),
     }))
 }
 
@@ -136,15 +165,6 @@ impl Machine {
             None => 0,
         };
         Ok(Some(VisibleKey::as_stored(version, siblings)))
-    }
-
-    /// The first value of [`Machine::visible`].
-    pub(super) fn visible_version(
-        &self,
-        key: &[u8],
-        store: &mut dyn Store,
-    ) -> Result<Option<Version>, EngineError> {
-        Ok(self.visible(key, store)?.map(|it| it.version))
     }
 
     /// The values that a write of the key starts from: the live ones that no deadline hides.

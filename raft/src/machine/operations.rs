@@ -238,7 +238,6 @@ impl Machine {
         let mut write = conditional.write.unwrap_or_default();
         let current = self.visible(&write.key, store)?;
         if !holds(conditional.expect.as_ref(), current.as_ref()) {
-            let current = current.map(|it| it.version);
             return Ok(ApplyOutcome::Compared { succeeded: false, current });
         }
         if let Some(refusal) = self.leases.check_write(&write) {
@@ -367,7 +366,7 @@ impl Machine {
                     }
                 }
                 Some(transaction_operation::Operation::Get(key)) => {
-                    reader.get(&key, || self.visible_version(&key, store))?
+                    reader.get(&key, || self.visible(&key, store))?
                 }
                 None => TxnResult::default(),
             };

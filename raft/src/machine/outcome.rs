@@ -1,10 +1,10 @@
 //! The result of applying a command, which is returned to the proposer.
 
 use bytes::Bytes;
-use quorate_storage::engine::Version;
 use quorate_types::Revision;
 use quorate_types::causal::{Dot, Dots, Value, WriteError};
 
+use super::VisibleKey;
 use super::dedup::DedupRecord;
 use super::etcd::EtcdOutcome;
 
@@ -34,8 +34,8 @@ pub enum ApplyOutcome {
     Compared {
         /// Whether the condition held and the write was applied.
         succeeded: bool,
-        /// The current version, if the condition did not hold.
-        current: Option<Version>,
+        /// The key, if it exists and the condition did not hold.
+        current: Option<VisibleKey>,
     },
     /// A transaction.
     Transacted {
@@ -135,8 +135,8 @@ pub struct PrefixFull {
 pub struct TxnResult {
     /// The key existed (get), or had existed (delete).
     pub found: bool,
-    /// The key and version that a get found.
-    pub version: Option<(Bytes, Version)>,
+    /// The encoded key that a get found, and its state.
+    pub read: Option<(Bytes, VisibleKey)>,
     /// The revision of a write.
     pub revision: Revision,
     /// A get that was not executed because the results exceed their budget.

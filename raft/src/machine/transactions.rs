@@ -594,13 +594,13 @@ impl Machine {
                         value: write.value.clone(),
                         causal: None,
                     };
-                    reader.set(&write.key, Some(version));
+                    reader.set(&write.key, Some(version.into()));
                 }
                 Some(transaction_operation::Operation::Delete(key)) => {
-                    result.found = reader.delete(key, || self.visible_version(key, store))?;
+                    result.found = reader.delete(key, || self.visible(key, store))?;
                 }
                 Some(transaction_operation::Operation::Get(key)) => {
-                    result = reader.get(key, || self.visible_version(key, store))?;
+                    result = reader.get(key, || self.visible(key, store))?;
                 }
                 None => {}
             }

@@ -3,7 +3,7 @@
 use axum::http::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorate_client::value_json::{put_bytes, put_wire_typed};
+use quorate_client::value_json::{put_bytes, put_contents, put_wire_typed};
 use quorate_gateway::request::consistency::explicit_level;
 use quorate_proto::v1;
 use serde_json::{Map, Value};
@@ -108,7 +108,7 @@ pub(super) fn tagged_json(
 pub(super) fn entry_json(entry: &v1::KeyValue) -> Map<String, Value> {
     let mut object = Map::new();
     put_bytes(&mut object, "key", &entry.key);
-    put_bytes(&mut object, "value", &entry.value);
+    put_contents(&mut object, &entry.clone().into());
     object.insert("revision".to_owned(), entry.revision.into());
     if entry.expires_at != 0 {
         object.insert("expires_at".to_owned(), entry.expires_at.into());

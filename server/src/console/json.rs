@@ -1,6 +1,7 @@
 //! Formats stored data as JSON for the console. Bytes are shown as text if they are UTF-8 and as hex
 //! otherwise, and long values are truncated.
 
+use quorate_client::Entry;
 use quorate_proto::v1;
 use quorate_proto::v1::typed_value;
 use quorate_types::hex;
@@ -28,12 +29,12 @@ pub(super) fn bytes_to_json(bytes: &[u8], max: usize) -> Value {
     }
 }
 
-/// Formats a key and its value.
+/// Formats a key and its value. A set or map in a list or a history is shown as one line of JSON.
 pub(super) fn entry_to_json(entry: &v1::KeyValue, value_max: usize) -> Value {
     json!({
         // Keys are never truncated, because the page uses them in further requests.
         "key": bytes_to_json(&entry.key, usize::MAX),
-        "value": bytes_to_json(&entry.value, value_max),
+        "value": bytes_to_json(&Entry::from(entry.clone()).flat_value(), value_max),
         "revision": entry.revision,
         "expires_at": entry.expires_at,
         "dot": entry.dot,

@@ -121,12 +121,10 @@ impl ConsoleRequest {
         let to_json = |version: &v1::history_response::Entry| {
             let mut entry = version.version.clone().unwrap_or_default();
             self.mask([&mut entry]);
-            json!({
-                "deleted": version.deleted,
-                "author": version.author,
-                "revision": entry.revision,
-                "value": bytes_to_json(&entry.value, PREVIEW_BYTES),
-            })
+            let mut object = entry_to_json(&entry, PREVIEW_BYTES);
+            object["deleted"] = version.deleted.into();
+            object["author"] = version.author.as_str().into();
+            object
         };
         Ok(json!({"versions": history.entries.iter().map(to_json).collect::<Vec<_>>()}))
     }

@@ -23,7 +23,7 @@ pub(super) struct RowCache {
 impl RowCache {
     /// The memory that a cached row uses, in bytes.
     pub(super) fn size(entry: &Entry) -> usize {
-        2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
+        2 * size_of::<Entry>() + entry.bytes()
     }
 
     pub(super) fn new(

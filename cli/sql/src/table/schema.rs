@@ -34,8 +34,8 @@ enum ValueKind {
     Plain,
     /// A counter's sum, in decimal.
     Sums,
-    /// No value, for sets and maps.
-    Absent,
+    /// A set or map, which is shown as JSON.
+    Collections,
 }
 
 /// The columns of one table.
@@ -107,7 +107,7 @@ impl Schema {
         let options = keyspace.options.clone().unwrap_or_default();
         let values = match options.conflict.as_str() {
             "counter" => ValueKind::Sums,
-            "set" | "map" => ValueKind::Absent,
+            "set" | "map" => ValueKind::Collections,
             _ => ValueKind::Plain,
         };
         let mut fields = Fields::default();
@@ -256,11 +256,14 @@ impl Schema {
         Ok(match column {
             // Text even if it is not UTF-8, so that SQLite sorts keys bytewise, as Quorate does.
             KEY => consume(ValueRef::Text(&entry.key)),
+            VALUE if self.values == ValueKind::Collections && entry.typed.is_some() => {
+                consume(ValueRef::Text(&entry.flat_value()))
+            }
             VALUE => consume(match (self.values, str::from_utf8(&entry.value)) {
                 (ValueKind::Plain, Ok(_)) => ValueRef::Text(&entry.value),
                 (ValueKind::Plain, Err(_)) => ValueRef::Blob(&entry.value),
                 (ValueKind::Sums, Ok(sum)) => sum.parse().map_or(ValueRef::Null, ValueRef::Integer),
-                (ValueKind::Sums | ValueKind::Absent, _) => ValueRef::Null,
+                (ValueKind::Sums | ValueKind::Collections, _) => ValueRef::Null,
             }),
             REVISION => consume(number(Some(entry.revision.0).filter(|it| *it > 0))),
             EXPIRES_AT => consume(number(entry.expires_at.map(|at| at.0))),

@@ -141,6 +141,7 @@ mod tests {
             expires_at: None,
             dot: dot.to_owned(),
             siblings: 0,
+            typed: None,
         }
     }
 

@@ -44,7 +44,9 @@ pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(
     }
     if !args.reveal {
         let secrets = client.secrets().await?;
-        for version in history.entries.iter_mut().filter(|version| !version.deleted) {
+        for version in
+            history.entries.iter_mut().filter(|it| !it.deleted && it.entry.typed.is_none())
+        {
             secrets.mask(&key, &mut version.entry.value);
         }
     }
@@ -68,7 +70,7 @@ pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(
         if version.deleted {
             output.bytes(b"(deleted)")?
         } else {
-            output.bytes(&version.entry.value)?
+            output.contents(&version.entry)?
         }
         output.bytes(b"\n")?;
     }

@@ -324,6 +324,7 @@ mod tests {
             expires_at: None,
             dot: dot.to_owned(),
             siblings: 0,
+            typed: None,
         };
         let (a, b) = (entry("a", "1.1.7"), entry("b", "2.1.1"));
         let siblings = [&a, &b];

@@ -139,12 +139,7 @@ fn print_entry(
     output.bytes(&entry.key)?;
     if !keys_only {
         output.bytes(b"\t")?;
-        output.bytes(&entry.value)?;
-    }
-    // A scan of committed state, whose rows have no dot, prints no extra column: scripts parse it.
-    if entry.siblings > 0 && !entry.dot.is_empty() {
-        let siblings_note = format!("\t(+{} concurrent, see `get`)", entry.siblings);
-        output.bytes(siblings_note.as_bytes())?;
+        output.contents(entry)?;
     }
     output.bytes(b"\n")
 }

@@ -206,7 +206,7 @@ fn print(output: &mut Output, outcome: &TxnOutcome) -> Result<(), CliError> {
             Some(entry) => {
                 output.bytes(display_key(&entry.key).as_bytes())?;
                 output.bytes(b"\t")?;
-                output.bytes(&entry.value)?;
+                output.contents(entry)?;
                 output.bytes(b"\n")?;
             }
             None if result.revision.0 > 0 => output.line(result.revision.0)?,

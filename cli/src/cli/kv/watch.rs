@@ -4,7 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchState};
+use quorate_client::{
+    Entry, TypedValue, Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchState,
+};
 use quorate_types::{Reason, Revision};
 
 use crate::cli::error::CliError;
@@ -13,7 +15,7 @@ use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
 use crate::cli::signal::stop_signals;
-use crate::value_json::put_typed;
+use crate::value_json::typed_text;
 
 #[derive(Args, Debug)]
 #[command(
@@ -192,6 +194,18 @@ fn print_tentative_summary(output: &mut Output, batch: &WatchBatch) -> Result<()
     Ok(())
 }
 
+/// Prints a counter, set or map as JSON, because its text format spans several lines.
+fn print_contents(
+    output: &mut Output,
+    entry: &Entry,
+    typed: Option<&TypedValue>,
+) -> Result<(), CliError> {
+    match typed {
+        Some(typed) => output.bytes(typed_text(typed).as_bytes()),
+        None => output.contents(entry),
+    }
+}
+
 fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
     if output.is_json() {
         return output.json(&json::event(event).into());
@@ -206,19 +220,11 @@ fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
     output.bytes(&event.entry.key)?;
     if event.kind == WatchKind::Put {
         output.bytes(b"\t")?;
-        match &event.typed {
-            // Use JSON, because the text format spans several lines.
-            Some(value) => {
-                let mut object = serde_json::Map::new();
-                put_typed(&mut object, value);
-                output.bytes(serde_json::Value::Object(object).to_string().as_bytes())?;
-            }
-            None => output.bytes(&event.entry.value)?,
-        }
+        print_contents(output, &event.entry, event.typed.as_ref())?;
     }
     if let Some(previous) = &event.previous {
         output.bytes(b"\twas\t")?;
-        output.bytes(&previous.value)?;
+        print_contents(output, previous, previous.typed.as_ref())?;
     } else if event.previous_omitted {
         output.bytes(b"\twas not kept")?;
     }

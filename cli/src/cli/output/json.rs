@@ -10,14 +10,14 @@ use quorate_client::{
 use quorate_types::Revision;
 use serde_json::{Map, Value, json};
 
-use crate::value_json::{put_bytes, put_typed};
+use crate::value_json::{put_bytes, put_contents, put_typed};
 
 /// A key with its value, as `scan` and `history` write it.
 pub fn entry(entry: &Entry, keys_only: bool) -> Map<String, Value> {
     let mut object = Map::new();
     put_bytes(&mut object, "key", &entry.key);
     if !keys_only {
-        put_bytes(&mut object, "value", &entry.value);
+        put_contents(&mut object, entry);
     }
     object.insert("revision".to_owned(), json!(entry.revision.0));
     if !entry.dot.is_empty() {
@@ -34,15 +34,10 @@ pub fn entry(entry: &Entry, keys_only: bool) -> Map<String, Value> {
 
 /// A key as `get` writes it: the fields of `entry` plus those of the eventual store.
 pub fn got(found: &Entry, response: &Got) -> Map<String, Value> {
-    let mut object = match &response.typed {
-        Some(value) => {
-            let mut object = Map::new();
-            put_bytes(&mut object, "key", &found.key);
-            put_typed(&mut object, value);
-            object
-        }
-        None => entry(found, false),
-    };
+    let mut object = entry(found, response.typed.is_some());
+    if let Some(value) = &response.typed {
+        put_typed(&mut object, value);
+    }
     object.insert("context".to_owned(), context_value(&response.receipt.context));
     object.insert("siblings".to_owned(), entries(&response.siblings));
     if response.partial {
@@ -259,6 +254,7 @@ mod tests {
             expires_at: None,
             dot: String::new(),
             siblings: 0,
+            typed: None,
         }
     }
 
@@ -298,7 +294,7 @@ mod tests {
         let counter = found(vec![], b"", Some(TypedValue::Counter(7)));
         assert_eq!(
             Value::Object(got(&sample(b"a", b""), &counter)),
-            json!({"key":"a","counter":7,"context":null,"siblings":[]})
+            json!({"key":"a","counter":7,"revision":1_762_000_000_000_000u64,"context":null,"siblings":[]})
         );
     }
 

@@ -397,7 +397,7 @@ impl Inner {
     ) -> Result<(), CachedError> {
         let revision = found.revision;
         let stored = found.state.entries.iter().map(|(key, entry)| {
-            let stored = (entry.value.clone(), entry.revision);
+            let stored = (entry.flat_value(), entry.revision);
             (key.clone(), stored)
         });
         let copy = Arc::new(Snapshot {
@@ -466,6 +466,7 @@ impl Inner {
                 expires_at: None,
                 dot: String::new(),
                 siblings: 0,
+                typed: None,
             };
             (key.clone(), entry)
         });

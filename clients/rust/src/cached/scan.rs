@@ -39,7 +39,7 @@ impl PrefixScan {
             let (incarnation, is_restored) = (response.keyspace_incarnation, response.is_restored);
             let page = ScanPage::from(response);
             for entry in page.entries {
-                bytes += entry.key.len() + entry.value.len();
+                bytes += entry.bytes();
                 if bytes > CACHED_MAX_BYTES {
                     return Err(CachedError::TooLarge);
                 }

@@ -10,7 +10,7 @@
 //! released and then made again one range at a time, in key order, waiting in a queue at each. This prevents
 //! deadlocks.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future, probe};
 use tokio::time::Instant;
 
 use super::{EncodedTxn, check_complete};
+use crate::causality::row::row_of_get;
 use crate::request::budget::{
     ResponseBudget, is_omitted, omitted_error, omitted_result, part_concurrency,
 };
@@ -455,7 +456,7 @@ impl Transactions {
             match self.read_operation_key(txn, operation, None, read_at).await {
                 Ok(response) => {
                     result.found = response.found && !operation.is_put();
-                    result.entry = response.entry.filter(|_| !is_write);
+                    result.entry = row_of_get(response).filter(|_| !is_write);
                 }
                 Err(error @ GatewayError::RevisionCollected { .. }) if !is_write => {
                     result.error = Some(error.into());
@@ -506,6 +507,7 @@ fn results(
         .into_iter()
         .map(|item| if succeeded { item.then } else { item.otherwise }.into_iter())
         .collect();
+    let mut last_puts = HashMap::new();
     let results = executed.iter().map(|operation| {
         let range = txn.keyspace.route_encoded(&operation.key).id;
         let part_index = txn.others.iter().position(|part| part.range.id == range);
@@ -516,11 +518,17 @@ fn results(
         if operation.is_write() {
             result.revision = revision.0;
         }
+        if operation.is_put() {
+            last_puts.insert(&operation.key, operation);
+        }
         if let Some(entry) = &mut result.entry {
             entry.key = operation.user_key();
             // The same list wrote this version.
             if entry.revision == 0 {
                 entry.revision = revision.0;
+                let ttl_us =
+                    last_puts.get(&operation.key).map_or(0, |put| put.ttl_us(txn.keyspace));
+                entry.expires_at = if ttl_us == 0 { 0 } else { revision.0.saturating_add(ttl_us) };
             }
         }
         result

@@ -13,7 +13,7 @@ use quorate_proto::internal::{
     etcd_command, transaction_operation,
 };
 use quorate_proto::v1::{Compare, Expect, expect::State};
-use quorate_storage::engine::EngineError;
+use quorate_storage::engine::{EngineError, Version};
 use quorate_types::{Author, Revision};
 
 use super::*;

@@ -186,7 +186,8 @@ function history(found) {
   const ago = (revision) => span(Math.max(0, Date.now() / 1000 - revision / 1e6));
   const item = (version) => el("li", {},
     el("span", { class: "when", title: `revision ${version.revision}` }, `${time(version.revision)}, ${ago(version.revision)} ago${version.author && `, by ${version.author}`}`),
-    version.deleted ? el("em", {}, "deleted") : el("span", { class: "stored" }, text(version.value)));
+    version.deleted ? el("em", {}, "deleted") : el("span", { class: "stored" }, text(version.value)),
+    version.siblings > 0 && el("small", {}, ` and ${counted(version.siblings, "concurrent value")}`));
   return el("section", {}, el("h2", {}, "History"), found.error
     ? el("p", { class: "quiet" }, found.error)
     : found.versions.length ? el("ol", { class: "history" }, found.versions.map(item))
