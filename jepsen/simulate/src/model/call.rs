@@ -86,7 +86,7 @@ pub(super) enum Replaces {
     /// The values of a map's register.
     Register,
     Element(Id),
-    /// What a get returned, and when.
+    /// What a get returned, or the part of it that a removal names, and when.
     Context(Vec<Id>, u64),
 }
 
@@ -103,6 +103,10 @@ pub(super) struct Write {
     pub(super) lease: u64,
     pub(super) keeps_ttl: bool,
     pub(super) is_touch: bool,
+    /// Whether it takes the expiry of the values in its context. `expires_at` is then the one that was read.
+    pub(super) is_merge: bool,
+    /// Whether it belongs to the delete of a prefix, which affects only the keys that it finds.
+    pub(super) is_by_prefix: bool,
 }
 
 /// What a response showed of a key or, for `Count`, of a prefix.
@@ -182,6 +186,8 @@ pub(super) struct Call {
     pub(super) writes: Vec<Write>,
     /// How many keys a delete or a touch reported.
     pub(super) found: Option<u64>,
+    /// Whether a delete reported that its key did not exist, and no token, retry or old catalog explains that.
+    pub(super) denies_key: bool,
     pub(super) reads: Vec<(String, View)>,
     pub(super) read_point: ReadPoint,
 }
@@ -194,6 +200,11 @@ impl Call {
     /// Whether the committed state alone determines its effect. A context may cover writes that no read showed.
     pub(super) fn is_exact(&self) -> bool {
         self.is_logged && !self.writes.iter().any(|it| matches!(it.replaces, Replaces::Context(..)))
+    }
+
+    /// The attempts of an eventual write may leave copies until the nodes have reconciled them.
+    pub(super) fn may_have_copies(&self) -> bool {
+        self.is_retried && !self.is_logged
     }
 
     pub(super) fn precedes(&self, later: &Call) -> bool {

@@ -48,25 +48,39 @@ impl<'a> KeyWrites<'a> {
         self.changes.iter().copied().find(|it| it.write.adds == Some(id))
     }
 
-    /// The touches that may have changed the expiry of a part.
+    /// The touches that may have changed the expiry of a part, or of the values that it merges.
     fn touches(&self, part: Change<'a>) -> impl Iterator<Item = Change<'a>> {
         let touches = self.changes.iter().copied().filter(|it| it.write.is_touch);
-        touches.filter(move |it| it.call.found != Some(0) && !it.call.precedes(part.call))
+        touches.filter(move |it| {
+            it.call.found != Some(0) && (part.write.is_merge || !it.call.precedes(part.call))
+        })
     }
 
-    /// The earliest time at which a part may disappear without a write, by any clock.
+    fn lease_end(&self, write: &Write) -> u64 {
+        self.record.leases.get(&write.lease).map_or(NEVER, |it| it.alive_until)
+    }
+
+    /// The earliest time at which a lease of a part may end.
+    pub(super) fn earliest_lease_end(&self, part: Change<'a>) -> u64 {
+        let others = self.changes.iter().filter(|_| part.write.keeps_ttl);
+        others.map(|it| self.lease_end(it.write)).fold(self.lease_end(part.write), u64::min)
+    }
+
+    /// The earliest time at which a part may disappear without a write, by any clock. A node may have missed any touch.
     pub(super) fn earliest_end(&self, part: Change<'a>) -> u64 {
-        let own_end = |it: Change<'_>| {
-            let lease = self.record.leases.get(&it.write.lease).map_or(NEVER, |it| it.alive_until);
-            let expiry =
-                (it.call.start + it.write.ttl_us).saturating_sub(self.record.clock_error_us);
-            if it.write.ttl_us > 0 { lease.min(expiry) } else { lease }
+        let own_end = |Change { call, write }: Change<'_>| {
+            let relative = (write.ttl_us > 0).then_some(call.start + write.ttl_us);
+            let expiry = write.expires_at.filter(|at| *at > 0).or(relative);
+            let expiry = expiry.map_or(NEVER, |at| at.saturating_sub(self.record.clock_error_us));
+            self.lease_end(write).min(expiry)
         };
         // An increment expires with its counter, and a loser with its winner.
         let is_shared = part.write.keeps_ttl
             || part.write.adds.is_some_and(|id| id < 0)
             || self.record.profile.policy == ConflictPolicy::LastWriteWins;
-        let others = self.changes.iter().copied().filter(|_| is_shared);
+        let is_source =
+            |it: &Change<'_>| part.write.is_merge && Self::is_in_scope(part.write, it.write);
+        let others = self.changes.iter().copied().filter(|it| is_shared || is_source(it));
         others.chain(self.touches(part)).map(own_end).fold(own_end(part), u64::min)
     }
 
@@ -82,7 +96,7 @@ impl<'a> KeyWrites<'a> {
         }
     }
 
-    fn may_replace(&self, new: Change<'_>, old: Change<'_>) -> bool {
+    pub(super) fn may_replace(&self, new: Change<'_>, old: Change<'_>) -> bool {
         let covers_loser = self.record.profile.policy == ConflictPolicy::LastWriteWins
             && matches!(new.write.replaces, Replaces::Context(_, at) if old.call.start <= at);
         let is_earlier = (1..old.call.revision).contains(&new.call.revision);
@@ -91,12 +105,33 @@ impl<'a> KeyWrites<'a> {
             && !is_earlier
     }
 
+    /// Whether last-write-wins may prefer `winner` to `part`.
+    fn may_win(&self, winner: Change<'_>, part: Change<'_>) -> bool {
+        self.record.profile.policy == ConflictPolicy::LastWriteWins
+            && winner.call.end + self.record.clock_error_us + CLOCK_OFFSET_US >= part.call.start
+    }
+
+    /// Under last-write-wins, a delete beats the puts that are older by every clock, even if it has not seen them.
+    fn must_beat(&self, new: Change<'_>, old: Change<'_>) -> bool {
+        self.record.profile.policy == ConflictPolicy::LastWriteWins
+            && new.write.adds.is_none()
+            && new.write.replaces == Replaces::All
+            && !new.write.is_by_prefix
+            && !old.call.may_have_copies()
+            && !self.may_win(old, new)
+    }
+
     fn must_replace(new: Change<'_>, old: Change<'_>) -> bool {
         let Call { is_retried, start, end, .. } = *new.call;
         let keeps_siblings = new.call.fallback == "retry"
             && new.write.adds.is_some()
             && (is_retried || end - start > PROMPT_US);
+        // Only a primary can rule out a key, and all of them had this value.
+        let is_denied = new.call.denies_key
+            && old.call.precedes(new.call)
+            && old.call.awaited.is_some_and(|at| at < start);
         let has_seen = matches!(new.write.replaces, Replaces::Context(..))
+            || is_denied
             || old.call.is_seen_by(new.call) && !keeps_siblings;
         // A concurrent increment brings back all amounts that were folded into it.
         has_seen && Self::is_in_scope(new.write, old.write) && old.write.adds > Some(0)
@@ -127,46 +162,64 @@ impl<'a> KeyWrites<'a> {
         }
     }
 
-    /// A value of the log that a linearizable read has seen gone never returns, whatever the clocks do.
+    /// A value that an earlier read has seen gone does not return.
     pub(super) fn check_not_revived(
         &self,
         key: &str,
         read: &Call,
         parts: &[Part],
     ) -> Result<(), Problem> {
-        let is_linearizable = |call: &Call| call.served == Served::Linearizable;
-        let writes = parts.iter().filter_map(|it| self.adding(it.id));
-        for Change { call, write } in writes.filter(|it| it.call.is_logged && is_linearizable(read))
-        {
-            let shows_nothing = |(name, view): &(String, View)| {
-                name == key && matches!(view, View::All(parts) if parts.is_empty())
+        for part in parts.iter().filter_map(|it| self.adding(it.id)) {
+            let id = part.write.adds.unwrap_or(0);
+            let has_losers = self.record.profile.policy == ConflictPolicy::LastWriteWins;
+            let lacks_part = |(name, view): &(String, View)| {
+                name == key
+                    && matches!(view, View::All(parts) if parts.iter().all(|it| it.id != id && !has_losers))
             };
-            let mut between =
-                self.record.calls.iter().filter(|it| call.precedes(it) && it.precedes(read));
-            if let Some(gone) =
-                between.find(|it| is_linearizable(it) && it.reads.iter().any(shows_nothing))
-            {
-                let id = write.adds.unwrap_or(0);
-                return Err(("revived".into(), format!("{id} was absent for {}", gone.text)));
+            let is_linearizable = |call: &Call| call.served == Served::Linearizable;
+            // This holds whatever the clocks do.
+            let is_ordered = part.call.is_logged && is_linearizable(read);
+            // A node that has missed a touch hides a value that has not expired.
+            let is_in_session = read.session.is_some()
+                && id > 0
+                && self.record.are_clocks_in_bounds()
+                && !part.call.may_have_copies()
+                && self.touches(part).next().is_none();
+            let end = if is_in_session { self.earliest_end(part) } else { NEVER };
+            let calls = self.record.calls.iter();
+            for gone in calls.filter(|it| part.call.precedes(it) && it.precedes(read)) {
+                let anomaly = if is_ordered && is_linearizable(gone) {
+                    "revived"
+                } else if end <= gone.end
+                    && gone.session == read.session
+                    && part.call.is_seen_by(gone)
+                {
+                    "revived-in-session"
+                } else {
+                    continue;
+                };
+                if gone.reads.iter().any(lacks_part) {
+                    return Err((anomaly.into(), format!("{id} was absent for {}", gone.text)));
+                }
             }
         }
         Ok(())
     }
 
     fn check_not_replaced(&self, view: &Observation<'_>, old: Change<'a>) -> Result<(), Problem> {
-        // The attempts of an eventual write may leave copies until the nodes have reconciled them.
-        let may_have_copies = old.call.is_retried && !old.call.is_logged;
-        if may_have_copies && !view.read.is_some_and(|it| it.is_final) {
+        if old.call.may_have_copies() && !view.read.is_some_and(|it| it.is_final) {
             return Ok(());
         }
-        let is_seen = |new: &&Change<'_>| view.shows(**new) || (view.sees)(**new);
-        let Some(new) =
-            self.changes.iter().filter(is_seen).find(|new| Self::must_replace(**new, old))
-        else {
-            return Ok(());
-        };
         let id = old.write.adds.unwrap_or(0);
-        Err(("undone".into(), format!("{id} was replaced by {}", new.call.text)))
+        for new in self.changes.iter().filter(|new| view.shows(**new) || (view.sees)(**new)) {
+            if Self::must_replace(*new, old) {
+                return Err(("undone".into(), format!("{id} was replaced by {}", new.call.text)));
+            }
+            if self.must_beat(*new, old) && self.record.evicts_from > view.end {
+                return Err(("outdated".into(), format!("{id} is older than {}", new.call.text)));
+            }
+        }
+        Ok(())
     }
 
     fn check_lifetime(
@@ -181,12 +234,19 @@ impl<'a> KeyWrites<'a> {
             let end = if call.is_retried { NEVER } else { call.end + CLOCK_OFFSET_US };
             let times =
                 (call.start + write.ttl_us).saturating_sub(error)..=end + error + write.ttl_us;
-            if write.ttl_us == 0 { expires_at == 0 } else { times.contains(&expires_at) }
+            (write.adds.is_some() || write.is_touch)
+                && !write.is_merge
+                && if write.ttl_us == 0 { expires_at == 0 } else { times.contains(&expires_at) }
         };
+        if self.record.has_expired(Part { id, expires_at }, part.call.start) {
+            let anomaly = if part.write.keeps_ttl { "inherited-expiry" } else { "stored-expired" };
+            return Err((anomaly.into(), format!("{id} had expired before {}", part.call.text)));
+        }
         if !self.record.profile.policy.is_typed()
             && !part.write.keeps_ttl
             && expires_at != NEVER
             && !explains(part)
+            && !(part.write.is_merge && self.changes.iter().copied().any(explains))
             && !self.touches(part).any(explains)
         {
             return Err((
@@ -220,9 +280,21 @@ impl<'a> KeyWrites<'a> {
     /// delete, in an expiry or in a part of the view, so two puts cannot erase each other.
     fn unexplained(&self, view: &Observation<'_>) -> Vec<Change<'a>> {
         let shown = Vec::from_iter(view.parts.iter().filter_map(|it| self.adding(it.id)));
-        let loses_to = |part: Change<'_>, winner: &Change<'_>| {
+        // A put replaces a delete that it has seen.
+        let may_delete = |delete: &Change<'_>, part: Change<'_>| {
+            let is_replaced = part.write.replaces == Replaces::All
+                && delete.call.is_seen_by(part.call)
+                && !part.call.is_retried
+                && part.call.fallback != "retry";
+            delete.write.adds.is_none()
+                && !delete.write.is_touch
+                && delete.call.start <= view.end
+                && !is_replaced
+        };
+        let loses = |part: Change<'a>| {
+            let deletes = self.changes.iter().filter(|it| may_delete(it, part));
             self.record.profile.policy == ConflictPolicy::LastWriteWins
-                && winner.call.end + self.record.clock_error_us + CLOCK_OFFSET_US >= part.call.start
+                && shown.iter().chain(deletes).any(|winner| self.may_win(*winner, part))
         };
         let has_ended = |part: Change<'a>| {
             let end = self.earliest_end(part);
@@ -238,7 +310,7 @@ impl<'a> KeyWrites<'a> {
             it.write.adds.is_none()
                 || view.shows(*it)
                 || has_ended(*it)
-                || shown.iter().any(|winner| loses_to(*it, winner))
+                || loses(*it)
                 || self.record.evicts_from <= view.end
         });
         while let Some(new) = explained.pop() {

@@ -30,6 +30,8 @@ pub(super) struct LastGet {
     pub(super) ids: Vec<Id>,
     pub(super) revision: u64,
     pub(super) context: Bytes,
+    /// When the last of its values expires. 0: never.
+    pub(super) expires_at: u64,
     pub(super) end: u64,
 }
 
@@ -48,6 +50,13 @@ pub(crate) struct Generator {
     pub(super) lease: Option<u64>,
     /// Overrides the timeout of the next request, which is then not retried.
     pub(super) next_timeout: Option<Duration>,
+    /// The index of the node that gets all requests of the current step.
+    pub(super) pinned_to: Option<usize>,
+    /// Whether all requests of the current step belong to one session, or none does.
+    pub(super) in_session: Option<bool>,
+    /// Whether the first attempt of the next write goes to `withheld_attempt` instead of a node.
+    pub(super) withholds_attempt: bool,
+    pub(super) withheld_attempt: Option<Request>,
     /// Whether the replicas have converged for the last time.
     pub(super) is_final: bool,
 }
@@ -85,6 +94,10 @@ impl Generator {
             revision: 0,
             lease: None,
             next_timeout: None,
+            pinned_to: None,
+            in_session: None,
+            withholds_attempt: false,
+            withheld_attempt: None,
             is_final: false,
         }
     }
@@ -94,7 +107,7 @@ impl Generator {
     }
 
     pub(super) fn node(&mut self) -> usize {
-        *self.random.pick(&self.balancer.nodes)
+        self.pinned_to.unwrap_or_else(|| *self.random.pick(&self.balancer.nodes))
     }
 
     fn eventual_level(&mut self) -> Level {
@@ -132,11 +145,12 @@ impl Generator {
 
     /// The consistency of a request, which may belong to the client's session.
     pub(super) fn consistency(&mut self, level: Level) -> Option<v1::Consistency> {
-        if self.random.percent(SESSION_END_PERCENT) {
+        if self.in_session.is_none() && self.random.percent(SESSION_END_PERCENT) {
             self.session = (self.random.next(), SESSION_BEGIN);
         }
-        let has_session =
-            level == Level::Session || self.random.percent(self.model.profile.session_percent);
+        let percent = self.model.profile.session_percent;
+        let has_session = level == Level::Session
+            || self.in_session.unwrap_or_else(|| self.random.percent(percent));
         let session_token = if has_session { self.session.1.clone() } else { Bytes::new() };
         Some(v1::Consistency { session_token, no_session: !has_session, ..level.to_proto()? })
     }
@@ -176,6 +190,11 @@ impl Generator {
                     retry_age_us: Some(model.now() - call.start),
                     clock: v1::ClientClock::Estimated.into(),
                 });
+            }
+            if std::mem::take(&mut self.withholds_attempt) {
+                (attempts, self.withheld_attempt) = (1, Some(request.clone()));
+                sleep(self.random.between(Duration::from_millis(1), TIMEOUTS.0)).await;
+                continue;
             }
             let (min, max) = self.balancer.timeouts;
             let timeout = self.next_timeout.take().unwrap_or_else(|| self.random.between(min, max));

@@ -2,7 +2,7 @@
 //!
 //! The log supplies the order and resolves unknown outcomes. Each linearizable write must turn the version before
 //! its revision into the one at its revision, and each read of committed state must equal the map at its revision.
-//! A part whose expiry has passed may or may not have been removed.
+//! A read may still find a part whose expiry has passed. A write that began after the expiry must not.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -16,7 +16,7 @@ use super::{Problem, Record};
 /// A quota also counts the keyspace's ID in front of each key.
 const KEY_OVERHEAD_BYTES: u64 = 4;
 /// A write of several siblings raises its revision once for each.
-const SIBLINGS_MAX: u64 = 64;
+pub(super) const SIBLINGS_MAX: u64 = 64;
 /// A range's share of a quota follows the usage of the others within this time.
 const QUOTA_LAG_US: u64 = 1_000_000;
 
@@ -42,12 +42,12 @@ pub(super) struct Store<'a> {
 
 impl Store<'_> {
     /// A key's versions from the one at `revision` on.
-    fn since(&self, key: &str, revision: u64) -> &[Version] {
+    pub(super) fn since(&self, key: &str, revision: u64) -> &[Version] {
         let versions = self.log.get(key).map_or(&ABSENT[..], Vec::as_slice);
         &versions[versions.partition_point(|it| it.revision <= revision) - 1..]
     }
 
-    fn at(&self, key: &str, revision: u64) -> &Version {
+    pub(super) fn at(&self, key: &str, revision: u64) -> &Version {
         &self.since(key, revision)[0]
     }
 
@@ -83,22 +83,22 @@ impl Store<'_> {
     }
 
     /// The parts of a version that cannot have expired by `time`.
-    fn certain(&self, key: &str, version: &Version, time: u64) -> Vec<Part> {
+    pub(super) fn certain(&self, key: &str, version: &Version, time: u64) -> Vec<Part> {
         let parts = version.parts.iter().copied();
         parts.filter(|part| !self.may_have_expired(key, *part, time)).collect()
     }
 
-    /// How many keys with a prefix exist at `revision`, for a reader at `time`.
+    /// How many of some keys exist at `revision`, for a request that evaluates them at one of `times`.
     fn count<'k>(
         &self,
         keys: impl Iterator<Item = &'k String>,
         revision: u64,
-        time: u64,
+        times: RangeInclusive<u64>,
     ) -> RangeInclusive<u64> {
         let (mut min, mut max) = (0, 0);
         for key in keys {
-            let version = self.at(key, revision);
-            min += u64::from(!self.certain(key, version, time).is_empty());
+            let version = &self.unexpired(self.at(key, revision), *times.start());
+            min += u64::from(!self.certain(key, version, *times.end()).is_empty());
             max += u64::from(self.may_exist(key, version));
         }
         min..=max
@@ -143,7 +143,7 @@ impl Store<'_> {
             }
             View::Count(seen) => {
                 let keys = self.log.keys().filter(|it| it.starts_with(key));
-                let count = self.count(keys, version.revision, time);
+                let count = self.count(keys, version.revision, 0..=time);
                 seen.start() <= count.end() && count.start() <= seen.end()
             }
         }
@@ -187,9 +187,10 @@ impl Store<'_> {
         Err(("misread".into(), format!("{view:?}, but the model has {:?}", candidates[0])))
     }
 
-    /// Whether a condition can have the result `holds` just before `revision`.
-    fn can_be(&self, holds: bool, key: &str, expect: Expect, revision: u64) -> bool {
-        let (version, time) = (self.at(key, revision - 1), self.time_of(revision));
+    /// Whether a condition can have the result `holds` just before a call's revision.
+    fn can_be(&self, holds: bool, key: &str, expect: Expect, call: &Call) -> bool {
+        let version = &self.unexpired(self.at(key, call.revision - 1), call.start);
+        let time = self.time_of(call.revision);
         let certain = self.certain(key, version, time);
         let may_exist = self.may_exist(key, version);
         let (is_possible, is_certain) = match expect {
@@ -211,8 +212,7 @@ impl Store<'_> {
     /// Checks the conditions, results and effects of a write that the log applied at a known revision.
     pub(super) fn check_write(&self, call: &Call) -> Result<(), (String, Problem)> {
         let revision = call.revision;
-        let can_be =
-            |holds, (key, expect): &(String, _)| self.can_be(holds, key, *expect, revision);
+        let can_be = |holds, (key, expect): &(String, _)| self.can_be(holds, key, *expect, call);
         let wrong = if call.is_otherwise {
             call.compares.first().filter(|_| !call.compares.iter().any(|it| can_be(false, it)))
         } else {
@@ -229,7 +229,7 @@ impl Store<'_> {
             return Ok(());
         }
         let keys = call.writes.iter().map(|it| &it.key);
-        let count = self.count(keys, revision - 1, self.time_of(revision));
+        let count = self.count(keys, revision - 1, call.start..=self.time_of(revision));
         if let Some(found) = call.found.filter(|it| !count.contains(it)) {
             let problem = format!("{found} keys are reported instead of {count:?}");
             return Err((first.key.clone(), ("miscounted".into(), problem)));
@@ -256,13 +256,14 @@ impl Store<'_> {
         let is_typed = self.record.profile.policy.is_typed();
         let expiry = if write.ttl_us > 0 && !is_typed { revision + write.ttl_us } else { 0 };
         let expiry = write.expires_at.unwrap_or(expiry);
-        let mut expected =
-            Vec::from_iter(before.parts.iter().copied().filter(|it| !is_replaced(it)));
+        let live = self.unexpired(before, call.start);
+        let kept = if after.revision == revision { &live.parts } else { &before.parts };
+        let mut expected = Vec::from_iter(kept.iter().copied().filter(|it| !is_replaced(it)));
         let certain = self.certain(key, before, time);
         let mut expiries = vec![expiry];
         if write.keeps_ttl {
             expiries.retain(|_| certain.is_empty() || certain.len() < before.parts.len());
-            expiries.extend(before.parts.iter().map(|it| it.expires_at));
+            expiries.extend(live.parts.iter().map(|it| it.expires_at));
         }
         expected.extend(write.adds.map(|id| Part { id, expires_at: expiry }));
         let is_changed = |part: &Part| Some(part.id) == write.adds || write.is_touch;

@@ -10,10 +10,10 @@ use quorate_proto::v1::{self, expect, pipeline_request::Request, pipeline_respon
 use quorate_types::{ConflictPolicy, Mode};
 
 use super::call::{
-    Call, Expect, INCREMENTS_MAX, NEVER, Part, ReadPoint, Replaces, View, Write, amount_of,
+    Call, Expect, INCREMENTS_MAX, Id, NEVER, Part, ReadPoint, Replaces, View, Write, amount_of,
     value_of,
 };
-use super::client::Reply;
+use super::client::{LastGet, Reply};
 use super::profile::{Step, TTLS_MS};
 use super::reads::first_of;
 use super::{Generator, Lease};
@@ -39,6 +39,10 @@ fn operation_of(write: &Write, ttl_ms: u64) -> v1::Operation {
     v1::Operation { operation: Some(operation) }
 }
 
+fn elements(id: Id) -> Elements {
+    Elements { elements: vec![value_of(id)] }
+}
+
 fn expect_of(expect: Expect) -> Option<v1::Expect> {
     let state = match expect {
         Expect::Value(id) => expect::State::Value(value_of(id)),
@@ -49,7 +53,7 @@ fn expect_of(expect: Expect) -> Option<v1::Expect> {
     Some(v1::Expect { state: Some(state) })
 }
 
-fn delete_of(key: String) -> Write {
+pub(super) fn delete_of(key: String) -> Write {
     Write { key, replaces: Replaces::All, ..Write::default() }
 }
 
@@ -66,7 +70,7 @@ impl Generator {
             Step::History => _ = self.history(key).await,
             Step::Watch => self.watch().await,
             Step::WatchTentative => self.watch_tentative().await,
-            Step::Put | Step::Update => _ = self.add(key).await,
+            Step::Put | Step::Update => _ = self.add(key, None).await,
             Step::Delete => _ = self.write(delete_of(key), 0, None).await,
             Step::Merge => _ = self.merge(key).await,
             Step::Batch => {
@@ -76,11 +80,14 @@ impl Generator {
             Step::Burst => _ = self.batch(keys_below(&key), true).await,
             Step::DeletePrefix => _ = self.delete_prefix(&key).await,
             Step::Compare => _ = self.compare(key).await,
-            Step::Touch => _ = self.touch(key).await,
+            Step::Touch => _ = self.change_lifetime(key).await,
             Step::Lease => _ = self.use_lease(key).await,
             Step::Outcome => _ = self.resolve_outcome(key).await,
             Step::Await => _ = self.await_write(key).await,
             Step::Split => _ = self.split(key).await,
+            Step::RaceExpiry => _ = self.race_expiry().await,
+            Step::RaceTouch => _ = self.race_touch().await,
+            Step::RacePartition => _ = self.race_partition().await,
             Step::WriteDuringScan => {
                 let (at, request) = (self.node(), first_page_request(model.workload.keyspace()));
                 let writes = async {
@@ -92,6 +99,10 @@ impl Generator {
                 };
                 _ = futures::join!(model.world.serve(at, Duration::from_secs(1), request), writes);
             }
+        }
+        // The key of a race is left alone, so that its result lasts.
+        if self.in_session.take().is_some() {
+            (self.pinned_to, self.last_get) = (None, None);
         }
     }
 
@@ -113,7 +124,7 @@ impl Generator {
     }
 
     /// A put of a new value. The keyspace's TTL does not apply to a key with a lease.
-    fn put_of(&self, key: String, ttl_ms: u64, lease: u64) -> Write {
+    pub(super) fn put_of(&self, key: String, ttl_ms: u64, lease: u64) -> Write {
         let ttl_ms = if ttl_ms == 0 && lease == 0 { self.model.profile.ttl_ms } else { ttl_ms };
         Write {
             adds: Some(self.model.keys.value()),
@@ -123,18 +134,23 @@ impl Generator {
         }
     }
 
-    /// The absolute expiry of a put that starts now, as a merge sends it. Every other value has one.
+    /// The absolute expiry of a put that starts now. Every other value has one.
     fn absolute_expiry(&self, write: &Write) -> Option<u64> {
         let at = if write.ttl_us == 0 { 0 } else { self.model.now() + write.ttl_us };
         (write.adds? % 2 == 0 && !write.keeps_ttl).then_some(at)
     }
 
-    fn put_or_delete(&mut self, key: String, ttl_ms: u64) -> Write {
+    pub(super) fn put_or_delete(&mut self, key: String, ttl_ms: u64) -> Write {
         if self.random.percent(75) { self.put_of(key, ttl_ms, 0) } else { delete_of(key) }
     }
 
     /// Sends a put or a delete, by default at a random level, and records it.
-    async fn write(&mut self, write: Write, ttl_ms: u64, level: Option<Level>) -> Option<Reply> {
+    pub(super) async fn write(
+        &mut self,
+        write: Write,
+        ttl_ms: u64,
+        level: Option<Level>,
+    ) -> Option<Reply> {
         let level = level.unwrap_or_else(|| self.write_level(true));
         let context = match &write.replaces {
             Replaces::Context(_, 0) => Some(Bytes::new()),
@@ -159,20 +175,24 @@ impl Generator {
         };
         let mut reply = self.send_writes(request, &[write]).await?;
         if let Ok(Response::Delete(done)) = &reply.result {
-            reply.call.found = Some(done.deleted);
+            let (world, call) = (&self.model.world, &mut reply.call);
+            call.found = Some(done.deleted);
+            call.denies_key = done.deleted == 0
+                && call.session.is_none()
+                && !call.is_retried
+                && !world.all().any(|at| world.has_old_catalog(at));
         }
         self.record(reply.call.clone());
         Some(reply)
     }
 
     /// Puts a value, or updates a counter, set or map.
-    async fn add(&mut self, key: String) -> Option<()> {
+    pub(super) async fn add(&mut self, key: String, level: Option<Level>) -> Option<()> {
         let (ttl_ms, policy) = (self.ttl_ms(), self.model.profile.policy);
         let mut write = self.put_of(key.clone(), ttl_ms, 0);
         if !policy.is_typed() {
-            return self.write(write, ttl_ms, None).await?.result.ok().map(drop);
+            return self.write(write, ttl_ms, level).await?.result.ok().map(drop);
         }
-        let elements = |id| Elements { elements: vec![value_of(id)] };
         let seen = self.last_get.as_ref().filter(|it| it.key == key).map_or(&[][..], |it| &it.ids);
         // Odd IDs are elements, and even ones the values of a map's register.
         let (id, element) = (write.adds?, seen.iter().copied().find(|id| *id > 0 && id % 2 == 1));
@@ -195,14 +215,47 @@ impl Generator {
             }
             _ => ("items", Change::Add(elements(id))),
         };
+        let request = v1::UpdateRequest { ttl_ms, ..self.update_of(field, change) };
+        self.update(request, write, level).await
+    }
+
+    /// Removes an element or a map's register that the client's last get returned, with that get's context.
+    pub(super) async fn remove_seen(&mut self, level: Option<Level>) -> Option<()> {
+        let LastGet { key, mut ids, context, end, .. } = self.last_get.take()?;
+        ids.retain(|id| *id > 0);
+        let id = *ids.get(self.random.below(ids.len().max(1)))?;
+        let request = if self.model.profile.policy == ConflictPolicy::Map && id % 2 == 0 {
+            ids.retain(|it| it % 2 == 0);
+            self.update_of("name", Change::Delete(true))
+        } else {
+            ids = vec![id];
+            self.update_of("items", Change::Remove(elements(id)))
+        };
+        let write = Write { replaces: Replaces::Context(ids, end), ..delete_of(key) };
+        self.update(v1::UpdateRequest { context: Some(context), ..request }, write, level).await
+    }
+
+    /// A request with a change of a counter or set, or of this field of a map.
+    fn update_of(&self, field: &'static str, change: Change) -> v1::UpdateRequest {
         let mut change = Some(v1::Change { change: Some(change) });
-        if policy == ConflictPolicy::Map {
+        if self.model.profile.policy == ConflictPolicy::Map {
             let fields = vec![Field { name: field.into(), change }];
             change = Some(v1::Change { change: Some(Change::Fields(Fields { fields })) });
         }
-        let level = self.write_level(true);
-        let (key, consistency) = (key.into(), self.consistency(level));
-        let request = v1::UpdateRequest { key, change, consistency, ttl_ms, ..Default::default() };
+        v1::UpdateRequest { change, ..Default::default() }
+    }
+
+    /// Sends an update of the write's key, by default at a random level, and records it.
+    async fn update(
+        &mut self,
+        mut request: v1::UpdateRequest,
+        write: Write,
+        level: Option<Level>,
+    ) -> Option<()> {
+        let level = level.unwrap_or_else(|| self.write_level(true));
+        request.key = write.key.clone().into();
+        request.consistency =
+            if request.context.is_some() { level.to_proto() } else { self.consistency(level) };
         let mut reply = self.send_writes(Request::Update(request), &[write.clone()]).await?;
         if let (Ok(Response::Update(done)), true) = (&reply.result, reply.call.is_logged) {
             reply.call.reads =
@@ -213,17 +266,47 @@ impl Generator {
     }
 
     /// Writes with the context of the client's last get, or with an empty one.
-    async fn merge(&mut self, key: String) -> Option<Reply> {
-        let (key, replaces) = match &self.last_get {
-            Some(it) if self.random.percent(80) => {
-                (it.key.clone(), Replaces::Context(it.ids.clone(), it.end))
+    async fn merge(&mut self, key: String) -> Option<()> {
+        let has_removals =
+            matches!(self.model.profile.policy, ConflictPolicy::Set | ConflictPolicy::Map);
+        let reply = match self.random.below(10) {
+            draw if draw < 2 || self.last_get.is_none() => {
+                self.replace(key, Replaces::Context(Vec::new(), 0), None).await
             }
-            _ => (key, Replaces::Context(Vec::new(), 0)),
+            2..7 if has_removals => return self.remove_seen(None).await,
+            _ => self.merge_seen(None).await,
         };
+        reply.map(drop)
+    }
+
+    /// Replaces what the client's last get returned. Mostly it keeps their lifetime, as the clients' merge functions do.
+    pub(super) async fn merge_seen(&mut self, level: Option<Level>) -> Option<Reply> {
+        let seen = self.last_get.as_ref()?;
+        let (key, expires_at) = (seen.key.clone(), Some(seen.expires_at));
+        let replaces = Replaces::Context(seen.ids.clone(), seen.end);
+        // A wrong clock can report an expiry that no request may have.
+        let has_expiry = !seen.ids.is_empty()
+            && !self.model.profile.policy.is_typed()
+            && self.model.world.truth.lock().are_clocks_in_bounds();
+        if !has_expiry || self.random.percent(50) {
+            return self.replace(key, replaces, level).await;
+        }
+        let put = self.put_of(key, 0, 0);
+        self.write(Write { replaces, expires_at, ttl_us: 0, is_merge: true, ..put }, 0, level).await
+    }
+
+    /// Deletes the values of a context, or replaces them with one that has a lifetime of its own.
+    async fn replace(
+        &mut self,
+        key: String,
+        replaces: Replaces,
+        level: Option<Level>,
+    ) -> Option<Reply> {
         let (ttl_ms, is_typed) = (self.ttl_ms(), self.model.profile.policy.is_typed());
         let write = if is_typed { delete_of(key) } else { self.put_or_delete(key, ttl_ms) };
-        let expires_at = self.absolute_expiry(&write);
-        self.write(Write { replaces, expires_at, ..write }, ttl_ms, None).await
+        let expires_at =
+            self.absolute_expiry(&write).filter(|_| replaces == Replaces::Context(Vec::new(), 0));
+        self.write(Write { replaces, expires_at, ..write }, ttl_ms, level).await
     }
 
     async fn batch(&mut self, keys: Vec<String>, is_burst: bool) -> Option<()> {
@@ -257,7 +340,8 @@ impl Generator {
     }
 
     async fn delete_prefix(&mut self, key: &str) -> Option<()> {
-        let writes = Vec::from_iter(keys_below(key).into_iter().map(delete_of));
+        let delete = |key| Write { is_by_prefix: true, ..delete_of(key) };
+        let writes = Vec::from_iter(keys_below(key).into_iter().map(delete));
         let level = self.write_level(false);
         let key = format!("{}/", top_of(key)).into();
         let mut request = v1::DeleteRequest {
@@ -298,7 +382,7 @@ impl Generator {
     }
 
     /// A conditional delete, a compare-and-set, or a transaction that reads one key and writes up to two.
-    async fn compare(&mut self, key: String) -> Option<()> {
+    pub(super) async fn compare(&mut self, key: String) -> Option<()> {
         let ((key, expect), ttl_ms) = (self.condition(key), self.ttl_ms());
         let (other, consistency) = (self.key(), self.consistency(Level::Linearizable));
         let lease = self.lease.filter(|_| self.random.percent(20)).unwrap_or(0);
@@ -379,12 +463,17 @@ impl Generator {
     }
 
     /// Changes a key's TTL without its value, or its value without its TTL.
-    async fn touch(&mut self, key: String) -> Option<()> {
+    pub(super) async fn change_lifetime(&mut self, key: String) -> Option<()> {
         let ttl_ms = *self.random.pick(&TTLS_MS);
-        if self.random.percent(40) {
-            let write = Write { keeps_ttl: true, ..self.put_of(key, ttl_ms, 0) };
-            return self.write(write, ttl_ms, Some(Level::Linearizable)).await.map(drop);
+        if self.random.percent(50) {
+            return self.touch(key, ttl_ms).await;
         }
+        let ttl_ms = ttl_ms * u64::from(self.random.percent(60));
+        let write = Write { keeps_ttl: true, ..self.put_of(key, ttl_ms, 0) };
+        self.write(write, ttl_ms, Some(Level::Linearizable)).await.map(drop)
+    }
+
+    pub(super) async fn touch(&mut self, key: String, ttl_ms: u64) -> Option<()> {
         let consistency = self.consistency(Level::Linearizable);
         let request =
             v1::TouchRequest { key: key.clone().into(), ttl_ms, consistency, ..Default::default() };
@@ -483,9 +572,8 @@ impl Generator {
         Some(())
     }
 
-    /// Waits until all primaries have the session's writes, and reads one of them.
-    async fn await_write(&mut self, key: String) -> Option<()> {
-        self.add(key.clone()).await?;
+    /// Waits until all primaries have the session's writes.
+    pub(super) async fn await_session(&mut self) -> Option<()> {
         let (session, session_token) = self.session.clone();
         let request = v1::AwaitConvergedRequest { session_token, ..Default::default() };
         let reply = self.send(Request::AwaitConverged(request)).await;
@@ -495,6 +583,13 @@ impl Generator {
             call.awaited =
                 call.awaited.or((call.session == Some(session)).then_some(reply.call.end));
         }
+        Some(())
+    }
+
+    /// Reads a write once all primaries have it.
+    async fn await_write(&mut self, key: String) -> Option<()> {
+        self.add(key.clone(), None).await?;
+        self.await_session().await?;
         let has_log = self.model.profile.mode == Mode::Mixed && self.random.percent(30);
         self.get(key, if has_log { Level::Linearizable } else { Level::ONE }.to_proto(), 0).await
     }

@@ -2,14 +2,17 @@
 //! with random options. At the end of a run, all responses are compared with a reference model.
 //!
 //! `profile` draws the options, `generator` the requests, and `client` sends them and records each `call`. `watches`
-//! reads the keyspace's log, against which `committed` checks strong requests. `causality` checks all reads.
+//! reads the keyspace's log, against which `committed` and `lifetimes` check strong requests. `causality` checks all
+//! reads. `races` has the steps that need a certain time or node.
 
 mod call;
 mod causality;
 mod client;
 mod committed;
 mod generator;
+mod lifetimes;
 mod profile;
+mod races;
 mod reads;
 mod watches;
 
@@ -25,7 +28,7 @@ use quorate_types::Mode;
 use quorate_workloads::Keys;
 use tokio::time::{Instant, sleep};
 
-use self::call::{Call, NEVER, View};
+use self::call::{Call, NEVER, Part, View};
 use self::causality::{Change, KeyWrites, Observation};
 pub(crate) use self::client::Generator;
 use self::committed::{Log, Store, Version};
@@ -49,6 +52,8 @@ const FINAL_TTL: Duration = Duration::from_secs(1);
 const EXPIRY_DELAY: Duration = Duration::from_secs(1);
 /// The syncs that it takes to commit the removal of an expired value, behind a write in progress.
 const EXPIRY_SYNCS: u32 = 8;
+/// The entries of one instant have consecutive revisions, which are ahead of the clock by less than this.
+const REVISION_LEAD_US: u64 = 1_000;
 
 /// The name of an anomaly, with any circumstance that identifies a known failure, and its description.
 type Problem = (String, String);
@@ -228,6 +233,11 @@ impl Record {
         self.clock_error_us < NEVER / 2
     }
 
+    /// Whether a part had expired by every clock at `time`.
+    fn has_expired(&self, part: Part, time: u64) -> bool {
+        part.expires_at > 0 && part.expires_at + self.clock_error_us + REVISION_LEAD_US < time
+    }
+
     /// Records the writes of a request that is about to be sent.
     fn begin(&mut self, writes: &[call::Write], now: u64) {
         for write in writes {
@@ -289,6 +299,9 @@ impl Record {
                 report(key, written.map_or(Ok(()), |it| it.check_not_revived(key, call, parts)));
                 report(key, store.as_ref().map_or(Ok(()), |it| it.check_read(call, key, view)));
             }
+            if let (Some(store), [write]) = (&store, &call.writes[..]) {
+                report(&write.key, store.check_kept_expiry(call, write));
+            }
             if let Some(store) = store.as_ref().filter(|_| call.revision > 0)
                 && let Err((key, problem)) = store.check_write(call)
             {
@@ -324,7 +337,10 @@ impl Record {
                 let (parts, end) = (&version.parts[..], store.time_of(version.revision));
                 let result =
                     writes.check(&Observation { parts, is_complete: true, end, read: None, sees });
-                problems.extend(result.err().map(|it| (key.clone(), it, format!("{version:?}"))));
+                let removals = store.check_removals(key, &versions[at.saturating_sub(1)], version);
+                for problem in [result, removals].into_iter().filter_map(Result::err) {
+                    problems.push((key.clone(), problem, format!("{version:?}")));
+                }
             }
         }
         for (from, events) in &self.watches {

@@ -41,6 +41,12 @@ pub(super) enum Step {
     Split,
     /// Sequential writes during a scan, which must not see one without the earlier ones.
     WriteDuringScan,
+    /// A request just after a value has expired.
+    RaceExpiry,
+    /// A merge of a value that a touch has changed.
+    RaceTouch,
+    /// Writes of one key on both sides of a partition.
+    RacePartition,
 }
 
 /// Every step, as often as its weight.
@@ -74,6 +80,10 @@ const STEPS: &[Step] = {
         Await,
         Split,
         WriteDuringScan,
+        RaceExpiry,
+        RaceTouch,
+        RacePartition,
+        RacePartition,
     ]
 };
 
@@ -133,9 +143,19 @@ impl Profile {
                     session_percent: *random.pick(&[0, 50, 90]),
                     ..plain
                 };
-                let steps =
-                    profile.steps.iter().copied().filter(|it| profile.supports(*it)).collect();
-                Profile { steps, ..profile }
+                profile.with_supported_steps()
+            }
+            Workload::Lifetimes => Profile {
+                policy: *random.pick(&[Siblings, Siblings, Siblings, LastWriteWins]),
+                ttl_percent: 60,
+                session_percent: 50,
+                ..only(&[RaceExpiry, RaceExpiry, RaceTouch, RaceTouch, Put, Get, Merge, Touch])
+            },
+            Workload::Removals => {
+                let steps = [[RacePartition; 6].as_slice(), &[Put, Update, Get, Merge, Delete]];
+                let policy = *random.pick(&[Siblings, Siblings, LastWriteWins, Set, Map]);
+                Profile { policy, session_percent: 50, ..only(&steps.concat()) }
+                    .with_supported_steps()
             }
             Workload::Tokens => {
                 let steps = [[Put; 9].as_slice(), &[Delete, Split, Split, Split]].concat();
@@ -146,10 +166,14 @@ impl Profile {
             Workload::Prefixes => {
                 Profile { is_hashed: true, ..only(&[Put, Burst, DeletePrefix, List, Scan]) }
             }
-            Workload::Maps => Profile { policy: Map, ..only(&[Update, Update, Update, Get]) },
-            Workload::LastWriteWins => {
-                Profile { policy: LastWriteWins, is_hashed: true, ..only(&[Put, Merge, Get]) }
+            Workload::Maps => {
+                Profile { policy: Map, ..only(&[Update, Update, Update, Get, RacePartition]) }
             }
+            Workload::LastWriteWins => Profile {
+                policy: LastWriteWins,
+                is_hashed: true,
+                ..only(&[Put, Merge, Get, RacePartition])
+            },
             Workload::Counters => Profile { policy: Counter, ttl_ms: 700, ..only(&[Update, Get]) },
             Workload::Leases => Profile { ttl_ms: 700, ..only(&[Lease, Get, Get]) },
             Workload::Quota => Profile { capacity_bytes: 300, ..only(&[Put, Put, Batch, Delete]) },
@@ -161,6 +185,11 @@ impl Profile {
             }
             _ => return None,
         })
+    }
+
+    fn with_supported_steps(self) -> Profile {
+        let steps = self.steps.iter().copied().filter(|it| self.supports(*it)).collect();
+        Profile { steps, ..self }
     }
 
     /// Whether the manual offers a step's requests in this keyspace.
@@ -176,6 +205,11 @@ impl Profile {
             Compare | Touch | Lease | Outcome | WriteDuringScan => has_log && !is_typed,
             Merge | Await => self.mode != Mode::Strong,
             WatchTentative => self.mode == Mode::Mixed,
+            // Their keys would use up the capacity.
+            RaceExpiry | RaceTouch | RacePartition if self.capacity_bytes > 0 => false,
+            RaceExpiry => !is_typed,
+            RaceTouch => self.mode == Mode::Mixed && !is_typed,
+            RacePartition => self.mode != Mode::Strong,
         }
     }
 

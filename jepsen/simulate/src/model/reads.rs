@@ -10,6 +10,7 @@ use quorate_types::{ConflictPolicy, Mode};
 use super::call::{Call, NEVER, Part, ReadPoint, Served, TERMS, View};
 use super::client::{LastGet, Reply};
 use super::generator::top_of;
+use super::lifetimes::last_expiry;
 use super::{Generator, INDEX};
 use crate::cluster::READY_TIMEOUT;
 use crate::request::{Level, PAGE_ROWS, PROBE_KEY, decode_value, encode_key};
@@ -100,6 +101,7 @@ impl Generator {
                 ids: parts.iter().map(|it| it.id).collect(),
                 revision: got.entry.filter(|_| is_committed).map_or(0, |it| it.revision),
                 context: got.receipt?.context,
+                expires_at: last_expiry(&parts),
                 end: call.end,
             });
         }
@@ -132,11 +134,14 @@ impl Generator {
                 Response::Query(it) => (it.entries, Vec::new(), it.next_page_token, it.at_revision),
                 _ => return None,
             };
-            let (page_token, at_revision) = match &mut request {
-                Request::Scan(it) => (&mut it.page_token, it.at_revision),
-                Request::Query(it) => (&mut it.page_token, it.at_revision),
+            let (page_token, consistency, at_revision) = match &mut request {
+                Request::Scan(it) => (&mut it.page_token, &mut it.consistency, it.at_revision),
+                Request::Query(it) => (&mut it.page_token, &mut it.consistency, it.at_revision),
                 _ => return None,
             };
+            if let Some(it) = consistency.as_mut().filter(|_| call.session.is_some()) {
+                it.session_token = self.session.1.clone();
+            }
             call.read_point = match (revision, call.read_point) {
                 (_, ReadPoint::Uncommitted) => ReadPoint::Uncommitted,
                 (0, _) => ReadPoint::AtLeast(0),

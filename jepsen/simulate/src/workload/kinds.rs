@@ -73,6 +73,10 @@ pub enum Workload {
     Etcd,
     /// Sequential puts to several ranges, which concurrent scans must see in order.
     Sequential,
+    /// Requests just after an expiry, and merges of touched values.
+    Lifetimes,
+    /// Removals, deletes and retries on both sides of a partition, in an `eventual` keyspace.
+    Removals,
     /// Every kind of request at every level, in a `mixed` keyspace with random options.
     Model,
     /// Like `Model`, in a `strong` keyspace.
@@ -83,7 +87,7 @@ pub enum Workload {
 
 impl Workload {
     /// Every workload.
-    pub const ALL: [Workload; 30] = [
+    pub const ALL: [Workload; 32] = [
         Workload::Registers,
         Workload::Mixed,
         Workload::Siblings,
@@ -111,6 +115,8 @@ impl Workload {
         Workload::LargeValues,
         Workload::Etcd,
         Workload::Sequential,
+        Workload::Lifetimes,
+        Workload::Removals,
         Workload::Model,
         Workload::StrongModel,
         Workload::EventualModel,
@@ -157,6 +163,8 @@ impl Workload {
             Workload::LargeValues => "large-values",
             Workload::Etcd => "etcd",
             Workload::Sequential => "sequential",
+            Workload::Lifetimes => "lifetimes",
+            Workload::Removals => "removals",
             Workload::Model => "model",
             Workload::StrongModel => "strong-model",
             Workload::EventualModel => "eventual-model",
@@ -176,8 +184,8 @@ impl Workload {
             Workload::Mixed | Workload::Sessions | Workload::Fences | Workload::Index => "mixed",
             Workload::Outcomes | Workload::Prefixes | Workload::Quota | Workload::Etcd => "strong",
             Workload::Sequential | Workload::StrongModel => "strong",
-            Workload::Model => "mixed",
-            Workload::EventualModel => "eventual",
+            Workload::Model | Workload::Lifetimes => "mixed",
+            Workload::EventualModel | Workload::Removals => "eventual",
             Workload::Tokens | Workload::Await | Workload::Maps | Workload::LastWriteWins => {
                 "mixed"
             }
@@ -206,6 +214,8 @@ impl Workload {
                 | Workload::Quota
                 | Workload::Cache
                 | Workload::Etcd
+                | Workload::Lifetimes
+                | Workload::Removals
                 | Workload::Model
                 | Workload::StrongModel
                 | Workload::EventualModel

@@ -27,10 +27,10 @@ refuses a setting that it does not use.
 
 Workloads: model, strong-model and eventual-model send every kind of request to a keyspace with
 random options. tokens, await, outcomes, prefixes, maps, last-write-wins, counters, leases, quota,
-cache and sequential are selections of those. Narrower ones are registers (a strong keyspace),
-mixed (both stores on the same keys), siblings (an eventual keyspace), transactions, sessions,
-watches, locks, fences, sets, batches, expiring, index, eventual-index, unique, large-values and
-etcd. By default, each seed picks one of the first three, and some others.
+cache, sequential, lifetimes and removals are selections of those. Narrower ones are registers (a
+strong keyspace), mixed (both stores on the same keys), siblings (an eventual keyspace),
+transactions, sessions, watches, locks, fences, sets, batches, expiring, index, eventual-index,
+unique, large-values and etcd. By default, each seed picks one of the first three, and some others.
 
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
 command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.

@@ -209,11 +209,9 @@ impl Evidence {
             }
             Reason::NoLeader => is_late,
             // A node that has a wrong clock or has just started denies no attempt, so a retry waits until its first
-            // attempt is late. Neither does a failed stand-in, but only a strict write then waits beyond a short timeout.
+            // attempt is late. Neither does a failed stand-in.
             Reason::TimedOut => {
-                let is_strict = consistency.is_some_and(|it| it.rungs.iter().any(|it| it.strict));
-                let awaits_stand_in = is_strict
-                    && has!(self, Condition::Down(_) | Condition::DiskFailed(_))
+                let awaits_stand_in = has!(self, Condition::Down(_) | Condition::DiskFailed(_))
                     && self.elapsed <= 2 * CLOCK_OFFSET_MAX;
                 is_late
                     || lacks_hint

@@ -239,8 +239,8 @@ fn a_failed_batch_reports_the_effect_of_all_its_operations() {
 }
 
 #[test]
-fn a_failed_stand_in_justifies_only_the_timeout_of_a_strict_retry() {
-    for (strict, retry_age_us, violations_wanted) in [(true, 1, 0), (false, 1, 1), (true, 0, 1)] {
+fn a_failed_stand_in_justifies_only_the_timeout_of_a_retry() {
+    for (strict, retry_age_us, violations_wanted) in [(true, 1, 0), (false, 1, 0), (true, 0, 1)] {
         let found = violations(async move |world, _| {
             let catalog = world.newest_catalog();
             let replicas = &catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas;
