@@ -53,6 +53,10 @@ pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
 /// Records that a pass may lack acknowledged eventual writes.
 pub(crate) fn note_missing_writes(pass: &mut Manifest) {
     let note = "possibly the latest eventual writes, which may be missing because not all nodes confirmed them";
+    note_omission(pass, note);
+}
+
+fn note_omission(pass: &mut Manifest, note: &str) {
     if pass.left_out.iter().all(|known| known != note) {
         pass.left_out.push(note.to_owned());
     }
@@ -173,6 +177,10 @@ impl<'a> Pass<'a> {
         self.add_digest(part.incarnation, &mut page);
         if std::mem::take(&mut page.is_partial) {
             note_missing_writes(&mut self.manifest);
+        }
+        if std::mem::take(&mut page.lacks_leases) {
+            let note = "the leases of some keys, because too many leased keys changed during the backup; run it again";
+            note_omission(&mut self.manifest, note);
         }
         self.manifest.copied.extend(page.begins_copy.then_some(part));
         self.manifest.floor = self.manifest.floor.max(page.floor);

@@ -146,15 +146,16 @@ impl SharedState {
             kept: kept.iter().map(|event| position_of(&event.key)).collect(),
             revision: after + 1,
         });
+        let page = self.build_page(new, query)?;
         Ok(SavedPage {
             sweep,
-            floor: if floor > after { floor } else { 0 },
+            floor: page.floor.max(if floor > after { floor } else { 0 }),
             next: next.map(|(key, revision)| RowCursor {
                 position: position_of(&key),
                 revision,
                 range: self.table.id(),
             }),
-            ..self.build_page(new, query)?
+            ..page
         })
     }
 
@@ -215,6 +216,12 @@ impl SharedState {
             });
         }
         let (request, machine) = (query.request, self.machine.lock());
+        // A state with unknown leases must not be restored: its locks would never end.
+        let leases_from = machine.leases().history_floor().0;
+        if leases_from > request.after {
+            page.floor = leases_from.min(request.through);
+            page.lacks_leases = leases_from > request.through;
+        }
         page.etcd_revision = machine.etcd().map_or(0, |counter| counter.current());
         if request.from.as_ref().is_none_or(|from| from.range != self.table.id()) {
             let granted_after = if request.all_leases { 0 } else { request.after };

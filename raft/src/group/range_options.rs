@@ -28,6 +28,7 @@ pub(crate) fn range_options(
         expires_with_winner: ExpiryRule::of(keyspace.options.conflict).with_winner,
         quota: range_quota(keyspace),
         prefixes: range_prefix_limits(keyspace),
+        stores_lease_history: view.is_upgraded(),
         ..RangeOptions::default()
     };
     if keyspace.options.api != Api::Etcd {

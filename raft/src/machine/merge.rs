@@ -73,6 +73,7 @@ pub fn merged_meta(
         options: if takes_right_options { right.options } else { left.options },
         expiry_deadlines: [left.expiry_deadlines, right.expiry_deadlines].concat(),
         policy_since,
+        lease_history_floor: left.lease_history_floor.max(right.lease_history_floor),
         guard: left.guard.max(right.guard),
         loaded: left.loaded.max(right.loaded),
         parts: if windows.is_empty() { Vec::new() } else { parts },

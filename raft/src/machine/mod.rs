@@ -180,6 +180,7 @@ impl Machine {
                 machine.ended = meta.ended;
                 machine.restore_step = meta.loaded;
                 machine.guard = meta.guard;
+                machine.leases.past.floor = Revision(meta.lease_history_floor);
                 machine.read_lease = meta.read_lease;
                 machine.transactions.set_draining(meta.drains);
             } else if name.first() == Some(&WINDOW_PREFIX) {
@@ -187,6 +188,7 @@ impl Machine {
             } else if let Some(entry) = ExpiryIndex::parse_meta_key(&name) {
                 expiries.push(entry);
             } else if machine.leases.restore(&name, &value)?
+                || machine.leases.past.restore(&name, &value)?
                 || machine.transactions.restore(&name, &value)?
                 || machine.restore_etcd(&name, &value)?
             {
@@ -206,6 +208,7 @@ impl Machine {
     /// The metadata that changed since the last call, to be stored together with the keys as of
     /// the same position. `None` removes a record.
     pub fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
+        let stores_lease_history = self.options.stores_lease_history;
         let meta = RangeMeta {
             last_revision: self.last_revision.0,
             ceiling: self.ceiling.0,
@@ -227,6 +230,7 @@ impl Machine {
             read_lease: self.read_lease.filter(|_| self.ended.is_none()),
             expiry_deadlines: self.deadlines.to_wire(),
             policy_since: self.policy_since.0,
+            lease_history_floor: if stores_lease_history { self.leases.past.floor.0 } else { 0 },
         };
         let mut records =
             vec![(Bytes::from_static(META_RECORD), Some(meta.encode_to_vec().into()))];
@@ -241,6 +245,7 @@ impl Machine {
             records.push((ExpiryIndex::meta_key(at, &key), present.then(Bytes::new)));
         }
         records.extend(self.leases.take_meta());
+        records.extend(self.leases.past.take_meta(stores_lease_history));
         records.extend(self.transactions.take_meta());
         if let (Some(revisions), false) = (&mut self.etcd, is_planted(Bug::ForgetRevisions)) {
             records.extend(revisions.take_meta());

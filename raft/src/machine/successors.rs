@@ -9,6 +9,7 @@ use quorate_types::planted::{Bug, is_planted};
 
 use super::causal::{BEYOND_PREFIX, META_CLOCK};
 use super::expiry::ExpiryIndex;
+use super::lease_history::HistoryRecord;
 use super::leases::{parse_attachment_record, parse_lease_record};
 use super::transactions::{decision_home, is_finished_record};
 use super::{CorruptMeta, META_RECORD, Machine, WINDOW_PREFIX};
@@ -116,6 +117,14 @@ pub fn successor_meta(
             if contains_key(successor, &home) {
                 inherited.push((name.clone(), value.clone()));
             }
+            continue;
+        }
+        if let Some(record) = HistoryRecord::parse(name) {
+            let is_inherited = match record {
+                HistoryRecord::Change(_, key) => contains_key(successor, &key),
+                HistoryRecord::End(_, lease) => owns_lease(successor, lease),
+            };
+            inherited.extend(is_inherited.then(|| (name.clone(), value.clone())));
             continue;
         }
         // The deduplication window does not record keys, so both successors inherit all of it.

@@ -167,6 +167,7 @@ impl Machine {
                 Ok(floor) if command.compacts_fully => {
                     self.floor = self.floor.max(floor);
                     store.compact(self.floor);
+                    self.leases.past.prune(self.floor);
                     Ok(None)
                 }
                 Ok(floor) => {
