@@ -203,19 +203,39 @@ pub fn with_unique_indexes_checking(base: &wire::Catalog, keyspace: KeyspaceId) 
     next
 }
 
+/// Restarts the search for duplicates in the unique indexes of some keyspaces, in a catalog that is being changed.
+pub(crate) fn check_unique_indexes_again(
+    next: &mut wire::Catalog,
+    is_affected: impl Fn(&wire::CatalogKeyspace) -> bool,
+) {
+    let keyspaces = next.keyspaces.iter_mut().filter(|it| is_affected(it));
+    for entry in keyspaces.flat_map(|it| &mut it.indexes) {
+        if let Some(index) = &mut entry.index
+            && index.unique
+            && matches!(index.state(), State::Ready | State::Checking)
+        {
+            index.set_state(State::Checking);
+            entry.checked_from = next.epoch;
+        }
+    }
+}
+
 /// The next catalog, where an index has moved to `state`.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: the index no longer equals `expected`.
+/// [`CatalogError::Refused`]: the index no longer equals `expected`, or its check has restarted.
 pub fn with_state(
     base: &wire::Catalog,
-    expected: &v1::Index,
+    expected: &IndexView,
     state: State,
     problem: &str,
 ) -> Result<wire::Catalog, CatalogError> {
     let mut next = next_epoch(base);
     let mut all = next.keyspaces.iter_mut().flat_map(|it| &mut it.indexes);
-    let Some(entry) = all.find(|entry| entry.index.as_ref() == Some(expected)) else {
+    let IndexView { descriptor: expected, checked_from, .. } = expected;
+    let Some(entry) =
+        all.find(|it| it.index.as_ref() == Some(expected) && it.checked_from == *checked_from)
+    else {
         return Err(CatalogError::Refused("the index has changed".to_owned()));
     };
     entry.index =

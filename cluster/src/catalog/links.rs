@@ -7,11 +7,11 @@ use std::borrow::Cow;
 
 use quorate_proto::internal as wire;
 use quorate_proto::v1::Link;
-use quorate_proto::v1::index::State;
 use quorate_proto::v1::link::Kind;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
+use crate::catalog::indexes::check_unique_indexes_again;
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, keyspace_mut, next_epoch, remove_keyspace,
     with_keyspace,
@@ -71,18 +71,7 @@ pub(crate) fn check_options(
 /// checked for duplicates again.
 pub fn with_copy_promoted(base: &wire::Catalog, link: &Link) -> wire::Catalog {
     let mut next = next_epoch(base);
-    let epoch = next.epoch;
-    let is_copy = |it: &&mut wire::CatalogKeyspace| it.link.iter().any(|known| known.id == link.id);
-    let copies = next.keyspaces.iter_mut().filter(is_copy);
-    for entry in copies.flat_map(|it| &mut it.indexes) {
-        if let Some(index) = &mut entry.index
-            && index.unique
-            && matches!(index.state(), State::Ready | State::Checking)
-        {
-            index.set_state(State::Checking);
-            entry.checked_from = epoch;
-        }
-    }
+    check_unique_indexes_again(&mut next, |it| it.link.iter().any(|known| known.id == link.id));
     remove_link(&mut next, link);
     next
 }

@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use quorate_proto::internal as wire;
 use quorate_types::{Mode, NodeId, RangeId, Revision};
 
-use crate::catalog::history_start::restart_history;
+use crate::catalog::history_start::{discard_revisions, restart_history};
+use crate::catalog::indexes::check_unique_indexes_again;
 use crate::catalog::moves::{clear_fill, keyspace_mode};
 use crate::catalog::replica_ids::{disk_in, replica_id};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
@@ -39,6 +40,8 @@ pub struct Survivor {
     pub term: u64,
     /// The last revision that it has applied.
     pub revision: Revision,
+    /// It has all writes up to this revision, including the parts of transactions. Zero if that is unknown.
+    pub complete: Revision,
     /// Whether its data directory is an old copy, which must register as the node's next disk to serve again.
     pub is_old_copy: bool,
 }
@@ -101,6 +104,9 @@ pub fn with_range_recovered(
     let term = survivor.term.max(view.recovery(range).map_or(0, |earlier| earlier.term));
     let mut next = next_epoch(base);
     restart_history(&mut next, keyspace.id.0, history_start);
+    discard_revisions(&mut next, keyspace.id.0, survivor.complete);
+    // The survivor may lack the write that released a term which another key has taken since.
+    check_unique_indexes_again(&mut next, |it| it.id == keyspace.id.0);
     let exists = |id: &str| base.ranges.iter().any(|it| id.parse() == Ok(it.id));
     next.settings.retain(|name, _| name.strip_prefix(SETTING).is_none_or(exists));
     let family = family_of(base, range);
@@ -156,7 +162,13 @@ mod tests {
         node: u64,
         is_old_copy: bool,
     ) -> Result<CatalogView, CatalogError> {
-        let survivor = Survivor { node: NodeId(node), term: 5, revision: Revision(7), is_old_copy };
+        let survivor = Survivor {
+            node: NodeId(node),
+            term: 5,
+            revision: Revision(7),
+            complete: Revision(6),
+            is_old_copy,
+        };
         CatalogView::new(with_range_recovered(base, RANGE, survivor, Revision(90))?)
     }
 
@@ -172,6 +184,25 @@ mod tests {
         let keyspaces = [&before, &once, &twice].map(|view| &view.keyspaces()[0]);
         assert_eq!(keyspaces.map(|it| it.recovered_at().0), [0, 90, 91]);
         assert_eq!(BTreeSet::from(keyspaces.map(|it| it.incarnation)).len(), 3);
+    }
+
+    #[test]
+    fn only_revisions_between_a_loss_and_its_recovery_are_discarded() {
+        let mut wire = catalog();
+        let is_discarded = |wire: &wire::Catalog, at| {
+            let view = CatalogView::new(wire.clone()).unwrap();
+            view.discarded_span(&view.keyspaces()[0], Revision(at)).is_some()
+        };
+        for base in (1..=17).map(|round| round * 100) {
+            let (node, revision, complete) = (NodeId(2), Revision(base + 5), Revision(base));
+            let survivor = Survivor { node, term: 5, revision, complete, is_old_copy: false };
+            wire = with_range_recovered(&wire, RANGE, survivor, Revision(base + 50)).unwrap();
+            let found = [0, 1, 49, 50].map(|offset| is_discarded(&wire, base + offset));
+            assert_eq!(found, [false, true, true, false]);
+        }
+        // The two oldest spans have become one.
+        let found = [100, 101, 170, 270, 301].map(|at| is_discarded(&wire, at));
+        assert_eq!(found, [false, true, true, false, true]);
     }
 
     #[test]

@@ -36,8 +36,21 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of index entries per page in the search for duplicates.
 const PAGE_ENTRIES: u32 = 2_000;
 
-/// For each index, the term below which no duplicates were found.
-type SearchProgress = BTreeMap<u64, Term>;
+/// For each search, the term below which no duplicates were found.
+type SearchProgress = BTreeMap<SearchId, Term>;
+
+/// Identifies a search for duplicates. A recovery starts a new one, because deleted keys may have returned.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SearchId {
+    index: u64,
+    checked_from: u64,
+}
+
+impl From<&IndexView> for SearchId {
+    fn from(index: &IndexView) -> SearchId {
+        SearchId { index: index.engine_index.id, checked_from: index.checked_from }
+    }
+}
 
 /// Advances indexes until the gateway is dropped.
 pub(crate) async fn run(index_builder: Weak<IndexBuilder>) {
@@ -134,12 +147,12 @@ impl IndexBuilder {
                 } else {
                     self.find_duplicate(keyspace, index, progress).await?
                 };
-                progress.remove(&index.engine_index.id);
+                progress.retain(|search, _| search.index != index.engine_index.id);
                 found.map_or((State::Ready, String::new()), |problem| (State::Failed, problem))
             }
             State::Ready | State::Failed | State::Unspecified => return Ok(()),
         };
-        let change = |base: &Catalog| with_state(base, &index.descriptor, state, &problem);
+        let change = |base: &Catalog| with_state(base, index, state, &problem);
         let deadline = Instant::now() + STEP_TIMEOUT;
         change_catalog(&self.node, deadline, &keyspace.name, &change).await.map(drop)
     }
@@ -164,7 +177,7 @@ impl IndexBuilder {
         index: &IndexView,
         progress: &mut SearchProgress,
     ) -> Result<Option<String>, GatewayError> {
-        let from = progress.get(&index.engine_index.id).cloned();
+        let from = progress.get(&SearchId::from(index)).cloned();
         let texts = matches!(from, Some(Term::Integer(_) | Term::Real(_))).then(|| Term::text(""));
         let spans = [from].into_iter().chain(texts.map(Some));
         let mut request = v1::QueryRequest {
@@ -184,7 +197,7 @@ impl IndexBuilder {
                 };
                 if std::mem::replace(&mut stored, term.stored()) != stored {
                     keys.clear();
-                    progress.insert(index.engine_index.id, lowest_equivalent_term(&term));
+                    progress.insert(SearchId::from(index), lowest_equivalent_term(&term));
                 }
                 if let Some(other) = keys.insert(term.encode(), row.key.clone()) {
                     let (one, other, term) =

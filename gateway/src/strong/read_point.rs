@@ -171,6 +171,17 @@ impl ReadPoints {
             self.check_not_in_future(at).map_err(AttemptError::Rejected)?;
             return Err(error.into());
         }
+        let catalog = self.node.catalog();
+        if let Some((keyspace, _)) = catalog.range(group.range_id())
+            && let Some(span) = catalog.discarded_span(keyspace, at)
+        {
+            let (after, start) = (span.after, span.before);
+            return Err(AttemptError::Rejected(GatewayError::RevisionDiscarded {
+                at,
+                after,
+                start,
+            }));
+        }
         let staleness = group.age_bound_at(at);
         Ok(ReadSnapshot {
             at: Some(at),

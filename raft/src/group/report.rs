@@ -55,5 +55,7 @@ pub(crate) fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::Re
         is_filled: false,
         purged: metrics.purged.as_ref().map_or(0, |id| id.index),
         purged_term: metrics.purged.as_ref().map_or(0, log_id_term),
+        transactions: Vec::new(),
+        transactions_known_after: None,
     }
 }

@@ -28,6 +28,7 @@ pub mod outcome;
 pub(crate) mod plain_store;
 mod quota;
 pub(crate) mod read_lease;
+mod recent_transactions;
 mod rejections;
 mod removal;
 mod restore;
@@ -62,6 +63,7 @@ use self::footprint::Footprint;
 use self::leases::Leases;
 pub use self::merge::merged_meta;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
+use self::recent_transactions::RecentTransactions;
 use self::rejections::RecentRejections;
 pub use self::store::{AppliedAttempt, Store};
 pub use self::successors::successor_meta;
@@ -97,6 +99,7 @@ pub struct Machine {
     causal: CommittedState,
     flushed_dots: causal::FlushedDots,
     transactions: Transactions,
+    recent_transactions: RecentTransactions,
     hold: successors::LogHold,
     /// The number of the last applied restore step.
     restore_step: u64,
@@ -133,6 +136,7 @@ impl Default for Machine {
             causal: CommittedState::default(),
             flushed_dots: causal::FlushedDots::default(),
             transactions: Transactions::default(),
+            recent_transactions: RecentTransactions::default(),
             hold: successors::LogHold::default(),
             restore_step: 0,
             guard: 0,
@@ -200,6 +204,7 @@ impl Machine {
         machine.windows = DedupWindows::restore(window_floor, parts, windows);
         machine.expiry = ExpiryIndex::restore(expiries);
         machine.leases.mark_clean();
+        machine.recent_transactions = RecentTransactions::starting_after(machine.last_revision);
         machine.causal = causal.finish();
         machine.record_flushed_dots();
         Ok(machine)

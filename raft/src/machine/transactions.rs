@@ -20,6 +20,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Revision, invariant, probe};
 
 use super::footprint::{Access, Footprint, Lookup, Role};
+use super::recent_transactions::RecentTransactions;
 use super::{
     Applied, ApplyOutcome, ApplyRefusal, CorruptMeta, GetReader, Machine, Results, Store, TxnResult,
 };
@@ -325,6 +326,11 @@ impl Machine {
         &self.transactions
     }
 
+    /// The latest transactions that this range has committed together with others.
+    pub(crate) fn recent_transactions(&self) -> &RecentTransactions {
+        &self.recent_transactions
+    }
+
     /// The revision up to which the applied state is complete: neither a later entry nor a prepared
     /// transaction will write at or below it.
     pub fn complete_revision(&self) -> Revision {
@@ -514,6 +520,8 @@ impl Machine {
             self.apply_operation(revision, Operation::Transaction(part), None, results, store)?;
         if let ApplyOutcome::Transacted { succeeded, .. } = &mut applied.outcome {
             *succeeded &= decide.holds;
+            self.recent_transactions
+                .record(revision, decide.elsewhere.iter().chain([&decide.home]));
             let decision = Decision {
                 attempt: decide.attempt,
                 home: decide.home,
@@ -540,6 +548,11 @@ impl Machine {
             return Ok(ApplyOutcome::Nothing);
         };
         if finish.revision > 0 {
+            let written = footprint_of(&reservation).claims().find(|(_, writes)| *writes);
+            if let Some((key, _)) = written {
+                let keys = [key, &reservation.home].into_iter();
+                self.recent_transactions.record(Revision(finish.revision), keys);
+            }
             let branch = if finish.succeeded { reservation.then } else { reservation.otherwise };
             let decided = Revision(finish.revision);
             invariant!(

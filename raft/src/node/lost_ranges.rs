@@ -113,6 +113,7 @@ impl ReplicaSurvey<'_> {
             node,
             term: report.replica.as_ref().map_or(0, |it| it.term),
             revision: Revision(report.revision),
+            complete: Revision(report.closed),
             is_old_copy,
         };
         // An old copy may have as long a log, but its node may have forgotten writes that this log lacks.

@@ -145,6 +145,12 @@ impl Inner {
             }
             report.last = self.last_entry(&group);
             report.is_filled = self.eventual.get().is_none_or(|it| it.is_filled(group.range));
+            if !request.lost_writes.is_empty() {
+                let machine = group.shared.machine.lock();
+                let recent = machine.recent_transactions();
+                report.transactions = recent.affected_by(&request.lost_writes);
+                report.transactions_known_after = Some(recent.known_after().0);
+            }
             if request.hash {
                 add_hash(&group, &self.hashing, &mut report).await;
                 self.add_eventual(&group, &mut report).await;

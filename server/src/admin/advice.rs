@@ -109,6 +109,8 @@ impl Advice {
         notices.extend(keyspaces.filter_map(|it| {
             replication_notice(it, catalog).or_else(|| etcd_members_notice(it, catalog))
         }));
+        let keyspaces = catalog.keyspaces().iter().filter(|it| is_visible(&it.name));
+        notices.extend(keyspaces.flat_map(failed_index_notices));
         let responder = status.nodes.iter().find(|one| one.id == status.answered_by);
         notices.extend(responder.into_iter().flat_map(flapping_notices));
         notices.extend(status.hot_keys.iter().map(hot_key_notice));
@@ -293,6 +295,22 @@ fn lost_ranges_notice(cluster: Remedies<'_>, is_visible: impl Fn(&str) -> bool) 
 }
 
 /// Returns a notice while rebuilds are paused, because a pause does not expire.
+/// The duplicates are not named, because the caller may be allowed to read only some keys.
+fn failed_index_notices(keyspace: &KeyspaceView) -> impl Iterator<Item = Notice> {
+    let indexes = keyspace.indexes.iter().map(|it| &it.descriptor);
+    indexes.filter(|index| index.state() == v1::index::State::Failed).map(move |index| {
+        let (index, keyspace) = (&index.name, &keyspace.name);
+        let text = format!(
+            "Unique index {index} of keyspace {keyspace} has duplicates. It serves no queries and rejects no writes."
+        );
+        let remedy = (
+            "Find the keys, change or delete one of them, and create the index again:",
+            format!("quorate index list --keyspace {keyspace}"),
+        );
+        Notice::new(Urgency::Now, text, &[remedy])
+    })
+}
+
 fn pause_notice(catalog: &CatalogView) -> Option<Notice> {
     let text = "Rebuilds are paused: the replicas of a failed node are not replaced.".to_owned();
     let remedies =

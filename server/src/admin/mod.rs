@@ -12,6 +12,7 @@ mod indexes;
 mod keyspaces;
 mod merge;
 pub(crate) mod nodes_wanted;
+mod partial_transactions;
 mod recovery;
 mod remedies;
 mod repair;

@@ -11,6 +11,7 @@ use quorate_types::{RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
+use crate::admin::partial_transactions::TransactionSurvey;
 
 impl Admin<'_> {
     /// Lists the requested ranges that have no majority. With `confirm`, continues each from its best replica.
@@ -49,7 +50,10 @@ impl Admin<'_> {
             );
             self.node().await_catalog_everywhere(recovered.epoch(), deadline).await;
         }
-        Ok(v1::RecoverRangesResponse { ranges: lost.iter().map(|it| to_wire(&view, it)).collect() })
+        let surveyed = if request.confirm { &[] } else { &lost[..] };
+        let mut transactions = TransactionSurvey::run(self.node(), &view, surveyed).await;
+        let ranges = lost.iter().map(|it| to_wire(&view, it, &mut transactions));
+        Ok(v1::RecoverRangesResponse { ranges: ranges.collect() })
     }
 
     /// Pauses or resumes the automatic rebuilding of replicas.
@@ -86,15 +90,25 @@ fn recover(
     }
 }
 
-fn to_wire(view: &CatalogView, lost: &LostRange) -> v1::LostRange {
+fn to_wire(
+    view: &CatalogView,
+    lost: &LostRange,
+    transactions: &mut TransactionSurvey,
+) -> v1::LostRange {
     let keyspace = view.range(lost.range).map(|(keyspace, _)| keyspace);
-    v1::LostRange {
+    let mut described = v1::LostRange {
         range: lost.range.0,
         keyspace: keyspace.map(|it| it.name.clone()).unwrap_or_default(),
         is_old_copy: lost.survivor.is_some_and(|it| it.is_old_copy),
-        reuses_etcd_revisions: false,
         missing: lost.missing.iter().map(|node| node.0).collect(),
         survivor: lost.survivor.map_or(0, |it| it.node.0),
         revision: lost.survivor.map_or(0, |it| it.revision.0),
+        ..v1::LostRange::default()
+    };
+    if let Some(keyspace) = keyspace {
+        let unique = keyspace.unique_indexes().map(|it| it.descriptor.name.clone());
+        described.unique_indexes = unique.collect();
+        transactions.describe(keyspace, &mut described);
     }
+    described
 }

@@ -7,6 +7,7 @@ use futures::future::try_join_all;
 use prost::Message;
 use quorate_cluster::access::change::with_users_restored;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::history_start::discard_revisions;
 use quorate_cluster::restores::{Restore, with_restore, with_restore_started};
 use quorate_cluster::splits::set_splitting;
 use quorate_gateway::Gateway;
@@ -182,8 +183,11 @@ pub(super) async fn end_restore(
         .await?;
     }
     gateway.boxed().enforce_unique_indexes(keyspace, deadline).await?;
+    let complete =
+        if request.complete_through == 0 { request.through } else { request.complete_through };
     let open = |base: &_| {
         let mut next = with_restore(base, keyspace, Some(&restore))?;
+        discard_revisions(&mut next, keyspace.id.0, Revision(complete));
         set_splitting(&mut next, &keyspace.name, splitting)?;
         set_needed_keys(&mut next, keyspace, &request.secret_keys);
         Ok(next)

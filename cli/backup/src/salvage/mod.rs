@@ -241,6 +241,9 @@ impl Salvage {
             // With revisions in the future, the clock does not show for how long the lost nodes continued.
             let lost_until = cluster.now.max(required.saturating_add(LOST_TIME_MAX_MICROSECONDS));
             loader.skip_lost_revisions(as_of, lost_until);
+            let losses =
+                keyspace.ranges.iter().filter_map(|it| self.loss(keyspace, it).writes_after);
+            loader.end_request.complete_through = losses.min().map_or(0, |after| after.0.max(1));
             for range in keyspace.ranges.iter().filter(|_| keyspace.options.mode != Mode::Strong) {
                 self.load_eventual(
                     keyspace,

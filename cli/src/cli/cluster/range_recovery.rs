@@ -1,15 +1,18 @@
 //! `quorate range recover`: shows the ranges that have no majority, asks, and continues them.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
-use quorate_proto::v1::LostRange;
+use quorate_proto::v1::{CrossRangeTransaction, LostRange};
 use quorate_types::Timestamp;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::node::map_rejection;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
+use crate::value_json::put_bytes;
 
 /// The number of ranges that one request recovers. Each takes a pass over the catalog.
 const RANGES_PER_REQUEST: usize = 64;
@@ -28,8 +31,9 @@ const OLD_COPY_WARNING: &str = "A node that was restored from a snapshot has the
   quorate range recover 2 --yes
 
 Use this only if the missing nodes will not return with their data. The command shows what may be
-lost, and changes nothing until you confirm it. Each range then continues from the replica with the
-longest log, and gets its other replicas back in the background. Other ranges serve throughout.")]
+lost and which transactions may be kept in part, and changes nothing until you confirm it. Each range
+then continues from the replica with the longest log, and gets its other replicas back in the
+background. Other ranges serve throughout.")]
 pub(in crate::cli) struct RecoverArgs {
     /// Range IDs, as shown by `quorate ranges` [default: all ranges without a majority]
     ranges: Vec<u64>,
@@ -42,7 +46,10 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
     let admin = client.admin();
     let lost = admin.recover_ranges(&args.ranges, false).await.map_err(map_rejection)?;
     if !output.is_json() {
-        lost.iter().try_for_each(|range| output.line(describe(range)))?;
+        for range in &lost {
+            output.line(describe(range))?;
+            describe_transactions(range).try_for_each(|line| output.line(line))?;
+        }
         output.flush()?;
     }
     let ids: Vec<u64> = lost.iter().filter(|it| it.survivor != 0).map(|it| it.range).collect();
@@ -68,6 +75,9 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
                 "survivor": (it.survivor != 0).then_some(it.survivor),
                 "revision": it.revision,
                 "is_old_copy": it.is_old_copy,
+                "partial_transactions": Vec::from_iter(it.partial_transactions.iter().map(transaction_json)),
+                "transactions_unknown_through": Some(it.transactions_unknown_through).filter(|it| *it > 0),
+                "unique_indexes": it.unique_indexes,
                 "recovered": recovered.contains(&it.range),
             })
         };
@@ -75,6 +85,15 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
     } else if lost.is_empty() {
         output.line("no range needs recovery")?;
     } else if !recovered.is_empty() {
+        let ranges = lost.iter().filter(|it| recovered.contains(&it.range));
+        let indexes =
+            ranges.flat_map(|it| it.unique_indexes.iter().map(move |index| (&it.keyspace, index)));
+        for (keyspace, index) in BTreeSet::from_iter(indexes) {
+            output.line(format_args!(
+                "unique index {index} is checked for duplicates again; `quorate index list --keyspace {keyspace}` \
+                 shows the result"
+            ))?;
+        }
         output.line(format_args!(
             "recovered {} range(s); `quorate advise` shows the next steps",
             recovered.len()
@@ -110,4 +129,32 @@ fn describe(lost: &LostRange) -> String {
         "range {} of keyspace {} has no majority without node {missing}: {outlook}",
         lost.range, lost.keyspace
     )
+}
+
+/// One line for each transaction that a range's recovery may keep in part, and one for those that are unknown.
+fn describe_transactions(lost: &LostRange) -> impl Iterator<Item = String> {
+    let named = lost.partial_transactions.iter().map(|CrossRangeTransaction { revision, keys }| {
+        let keys = Vec::from_iter(keys.iter().map(|key| format!("`{}`", key.escape_ascii())));
+        format!(
+            "  may be kept in part: the transaction at revision {revision}, with {}",
+            keys.join(", ")
+        )
+    });
+    let unknown = Some(lost.transactions_unknown_through).filter(|it| *it > 0).map(|revision| {
+        format!(
+            "  may be kept in part: any transaction with other ranges up to {} (revision {revision}), which they no \
+             longer remember",
+            Timestamp(revision).to_rfc3339()
+        )
+    });
+    unknown.into_iter().chain(named)
+}
+
+fn transaction_json(transaction: &CrossRangeTransaction) -> Value {
+    let keys = transaction.keys.iter().map(|key| {
+        let mut object = Map::new();
+        put_bytes(&mut object, "key", key);
+        object
+    });
+    json!({"revision": transaction.revision, "keys": Vec::from_iter(keys)})
 }

@@ -151,6 +151,12 @@ pub enum GatewayError {
         "the keyspace was restored or recovered at revision {start}, so earlier events count as collected, and their writes may be lost: read the current state, then watch from the revision of that read"
     )]
     HistoryRestarted { range: RangeId, from: Revision, start: Revision },
+    /// A restore or a recovery may have discarded writes below the revision, so a read could give another answer than
+    /// it gave before. No effect.
+    #[error(
+        "revision {at} is no longer readable: the keyspace was restored or recovered, and writes after revision {after} may be lost; read at or below that revision, or from {start} on"
+    )]
+    RevisionDiscarded { at: Revision, after: Revision, start: Revision },
     /// The keyspace keeps no history, and the scan needs one. No effect.
     #[error(
         "keyspace `{keyspace}` keeps no history, so a query, or a scan of more than one page or range, cannot read from one snapshot; request fewer rows, use level stale, or enable history for the keyspace"
@@ -482,6 +488,7 @@ impl GatewayError {
             | Self::ResultCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
+            | Self::RevisionDiscarded { .. }
             | Self::ResponseTooLarge { .. }
             | Self::RevisionFuture { .. } => Code::OutOfRange,
             Self::CatalogUnknown
@@ -531,6 +538,7 @@ impl GatewayError {
             | Self::ResultCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
+            | Self::RevisionDiscarded { .. }
             | Self::NoHistory { .. } => Reason::RevisionCollected,
             Self::RevisionFuture { .. } => Reason::RevisionFuture,
             Self::PageToken { .. } | Self::PageTokenOfOtherRequest => Reason::PageTokenMismatch,
@@ -602,6 +610,7 @@ impl GatewayError {
             | Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
+            | Self::RevisionDiscarded { .. }
             | Self::NoHistory { .. }
             | Self::RevisionFuture { .. }
             | Self::PageToken { .. }
@@ -683,6 +692,10 @@ impl GatewayError {
             Self::RevisionCollected { at, floor } => {
                 put("revision", at.to_string());
                 put("floor", floor.to_string());
+            }
+            Self::RevisionDiscarded { at, start, .. } => {
+                put("revision", at.to_string());
+                put("history_start", start.to_string());
             }
             Self::HistoryRestarted { range, from, start } => {
                 put("range", range.to_string());

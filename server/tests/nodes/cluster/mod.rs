@@ -52,6 +52,7 @@ mod pipelines;
 mod private_positions;
 mod quota_coverage;
 mod receipts;
+mod recoveries;
 mod replays;
 mod replication;
 mod reused_request_ids;
