@@ -18,7 +18,7 @@ use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
     let mut command = cluster.command("feed --resolved 200ms");
-    command.args(arguments).spawn().unwrap()
+    command.env("HOME", cluster.dir()).args(arguments).spawn().unwrap()
 }
 
 /// Parses the complete lines of a file.
@@ -139,6 +139,49 @@ async fn http_feed_resends_unacknowledged_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn http_feed_starts_with_the_values_and_resumes_without_options() {
+    let cluster = Cluster::start(1).await;
+    let (client, value) = (cluster.client(), "v".repeat(200 << 10));
+    for key in ["k/1", "k/2", "k/3", "k/4", "other"] {
+        client.put(key, value.clone()).await.unwrap();
+    }
+    let watched = cluster.expect(0, "watch --key k/2 --initial --limit 1 --output json").await;
+    let watched: Value = serde_json::from_str(&watched.text()).unwrap();
+    assert_eq!((&watched["key"], &watched["initial"]), (&"k/2".into(), &true.into()));
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let to = format!("http://{}/in", listener.local_addr().unwrap());
+    let arguments = ["k/", "--initial", "--to", &to];
+    let next_changes = async |status| {
+        let body = respond_until(&listener, "\"k/", status).await;
+        let lines = Vec::from_iter(body.lines().map(|line| line.parse::<Value>().unwrap()));
+        let (marker, changes) = lines.split_last().unwrap();
+        assert_eq!(marker["type"], "resolved");
+        let name = |it: &Value| {
+            format!("{} {}", it["type"].as_str().unwrap(), it["key"].as_str().unwrap())
+        };
+        Vec::from_iter(changes.iter().map(name)).join(", ")
+    };
+    let mut feed = start(&cluster, &arguments);
+    assert_eq!(next_changes(413).await, "put k/1, put k/2");
+    assert_eq!(next_changes(200).await, "put k/1");
+    assert_eq!(next_changes(200).await, "put k/2");
+    assert_eq!(next_changes(404).await, "put k/3");
+    assert_eq!(feed.wait().await.unwrap().code(), Some(1));
+
+    cluster.expect(0, "delete k/3").await;
+    let mut feed = start(&cluster, &arguments);
+    let mut received = Vec::new();
+    while received.last().is_none_or(|last| last != "delete k/3") {
+        received.push(next_changes(200).await);
+    }
+    assert_eq!(received.join(", "), "put k/3, put k/4, delete k/3");
+    let mut second = start(&cluster, &arguments);
+    assert_eq!(second.wait().await.unwrap().code(), Some(2), "the cursor is in use");
+    feed.kill().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn file_feed_continues_after_rotation_while_running_or_stopped() {
     let cluster = Cluster::start(1).await;
     let (file, old) = (cluster.dir().join("feed"), cluster.dir().join("old"));
@@ -180,7 +223,7 @@ async fn https_feed_sends_credentials_and_never_prints_them() {
     let (ca, headers) = (cluster.dir().join("ca"), cluster.dir().join("headers"));
     let start = || {
         let mut command = cluster.command(&["feed", "--to", &to, "--to-ca-file"]);
-        command.arg(&ca).arg("--to-header-file").arg(&headers);
+        command.env("HOME", cluster.dir()).arg(&ca).arg("--to-header-file").arg(&headers);
         command.stderr(Stdio::piped()).spawn().unwrap()
     };
     let error_of = async |feed: Child| {

@@ -10,6 +10,7 @@ pub(super) mod feed;
 pub(super) mod get;
 pub(super) mod history;
 pub(super) mod index;
+mod initial;
 pub(super) mod lease;
 pub(super) mod lock;
 pub(super) mod outcome;

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{
-    Entry, TypedValue, Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchState,
+    ClientError, Entry, TypedValue, Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions,
+    WatchState,
 };
 use quorate_types::{Reason, Revision};
 
+use super::initial::{self, InitialValues, SnapshotPosition};
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -25,6 +27,9 @@ failures: no event is lost or duplicated. Press Ctrl-C to stop.
 Revisions are printed by `put` and `get --output json`. With --from, past events
 are delivered first, provided that the keyspace still has that history.
 
+With --initial, the current values are printed first, as puts in key order (in JSON
+with \"initial\":true). The events that follow are exactly the changes after them.
+
 With --tentative, an eventual write is reported twice: as `tentative` when it
 becomes visible on the node that serves the watch, and again with the same dot
 when the log commits it (`decided 1.2:34`; a separate `decided` line for a delete
@@ -35,6 +40,7 @@ produce only tentative events. --tentative implies --per-range.
 
 Example:
   quorate watch config/
+  quorate watch config/ --initial
   quorate watch --key config/limits --previous
   quorate watch config/ --from 1762000000000000 --output json
   quorate watch config/ --no-deletes --limit 1     # wait for the next put
@@ -58,6 +64,9 @@ pub(in crate::cli) struct WatchArgs {
     /// Start at this revision instead of now
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
+    /// Start with the current values
+    #[arg(long, conflicts_with_all = ["from", "no_puts", "tentative"])]
+    initial: bool,
     /// Omit put events
     #[arg(long, conflicts_with = "no_deletes")]
     no_puts: bool,
@@ -90,7 +99,7 @@ pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(),
     // From here on, Ctrl-C stops the watch and the command exits successfully.
     let mut signals = stop_signals()?;
     let bytes = |text: &Option<OsString>| text.as_deref().map(input::argument).unwrap_or_default();
-    let options = WatchOptions {
+    let mut options = WatchOptions {
         key: bytes(&args.key),
         prefix: bytes(&args.prefix),
         start: bytes(&args.start),
@@ -104,28 +113,55 @@ pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(),
         ..WatchOptions::default()
     };
     let opening = async {
-        if args.per_range {
+        let mut initial = None;
+        if args.initial {
+            let values =
+                InitialValues::start(&client, &options, SnapshotPosition::default()).await?;
+            options.from = Some(values.next_revision());
+            initial = Some(values);
+        }
+        let watch = if args.per_range {
             client.watch_per_range(options).await
         } else {
             client.watch(options).await
-        }
+        };
+        Ok::<_, ClientError>((initial, watch?))
     };
-    let mut watch = tokio::select! {
-        watch = opening => watch?,
+    let (initial, mut watch) = tokio::select! {
+        opened = opening => opened?,
         () = signals.next() => return Ok(()),
     };
     if output.is_terminal() {
         output.notice("watching; press Ctrl-C to stop");
     }
     tokio::select! {
-        ended = follow(&args, &mut watch, &mut output) => ended?,
+        ended = follow(&args, initial, &mut watch, &mut output) => ended?,
         () = signals.next() => {}
     }
     output.flush()
 }
 
-async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Result<(), CliError> {
+async fn follow(
+    args: &WatchArgs,
+    mut initial: Option<InitialValues>,
+    watch: &mut Watch,
+    output: &mut Output,
+) -> Result<(), CliError> {
     let mut remaining = args.limit.unwrap_or(u64::MAX);
+    while remaining > 0
+        && let Some(values) = &mut initial
+        && let Some(events) = values.next_page().await?
+    {
+        for event in events.iter().take(usize::try_from(remaining).unwrap_or(usize::MAX)) {
+            if output.is_json() {
+                output.json(&initial::to_json(event))?;
+            } else {
+                print(output, event)?;
+            }
+            remaining -= 1;
+        }
+        output.flush()?;
+    }
     let mut last_warning = None;
     while remaining > 0 {
         let batch = watch.next_batch().await?;

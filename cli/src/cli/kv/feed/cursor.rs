@@ -10,6 +10,8 @@ use quorate_client::WatchPosition;
 use quorate_types::{RangeId, Revision, stable_hash};
 use serde::{Deserialize, Serialize};
 
+use crate::cli::kv::initial::SnapshotPosition;
+
 /// The prefix that identifies a checkpoint line.
 const CHECKPOINT_PREFIX: &str = r#"{"type":"resolved","#;
 
@@ -28,6 +30,9 @@ pub(super) struct Cursor {
     /// All changes up to this revision precede the position.
     pub(super) resolved: Revision,
     ranges: Vec<(RangeId, Revision, Option<PositionKey>)>,
+    /// While the initial values are delivered: their revision, and the last key. There are no ranges then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    initial: Option<(Revision, PositionKey)>,
 }
 
 /// The key of a position. It is written in base64; the cursors of earlier releases may have an array of bytes.
@@ -69,7 +74,19 @@ impl Cursor {
             .into_iter()
             .map(|position| (position.range, position.revision, position.key.map(PositionKey)))
             .collect();
-        Cursor { keys, resolved, ranges }
+        Cursor { keys, resolved, ranges, initial: None }
+    }
+
+    /// The position after a key of the initial values. No revision is resolved until all of them are delivered.
+    pub(super) fn in_snapshot(keys: FeedScope, at: Revision, last_key: Bytes) -> Cursor {
+        let initial = Some((at, PositionKey(last_key)));
+        Cursor { keys, resolved: Revision::ZERO, ranges: Vec::new(), initial }
+    }
+
+    /// Where the initial values continue, unless they are complete.
+    pub(super) fn snapshot_position(&self) -> Option<SnapshotPosition> {
+        let (at, PositionKey(last_key)) = self.initial.clone()?;
+        Some(SnapshotPosition { at: Some(at), last_key })
     }
 
     pub(super) fn positions(&self) -> Vec<WatchPosition> {

@@ -1,4 +1,5 @@
-//! An HTTP or HTTPS sink for a feed. Lines are posted with retries until they are accepted.
+//! An HTTP or HTTPS sink for a feed. Lines are posted with retries until they are accepted, and in smaller
+//! parts if the endpoint limits the size of a request.
 //!
 //! Messages name only the endpoint's origin: the user information, path and query of a URL may all be secret.
 
@@ -9,8 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_types::chain;
-use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use quorate_cluster::environment::{Clock, SystemClock};
+use quorate_types::{Timestamp, chain};
+use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Certificate, Client, Identity, StatusCode, Url, redirect};
 use tokio_rustls::rustls;
 
@@ -23,6 +25,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial retry delay, which doubles after each attempt.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// Maximum delay that an endpoint can ask for with `Retry-After`.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 const HEADER_FILE_MAX_BYTES: u64 = 16 << 10;
 const PEM_FILE_MAX_BYTES: u64 = 4 << 20;
 
@@ -95,6 +99,16 @@ pub(super) struct Endpoint {
     url: Url,
     header_file: Option<PathBuf>,
     client: Client,
+    /// Maximum size of the changes in a request. It halves when the endpoint responds with 413.
+    changes_max_bytes: usize,
+    /// The last checkpoint that the endpoint has acknowledged.
+    checkpoint: String,
+}
+
+/// The final response to a request that the feed can continue after.
+enum PostOutcome {
+    Accepted,
+    TooLarge,
 }
 
 impl Endpoint {
@@ -119,9 +133,17 @@ impl Endpoint {
             url,
             header_file: args.to_header_file.clone(),
             client: args.client(is_https)?,
+            changes_max_bytes: usize::MAX,
+            checkpoint: String::new(),
         };
         endpoint.headers()?;
         Ok(endpoint)
+    }
+
+    /// The URL without its user and password. Its path and query may still be secret.
+    pub(super) fn address(&self) -> String {
+        let (origin, query) = (self.url.origin().ascii_serialization(), self.url.query());
+        format!("{origin}{}?{}", self.url.path(), query.unwrap_or_default())
     }
 
     /// Reads the header file, which may have been replaced with a new token.
@@ -151,24 +173,65 @@ impl Endpoint {
         Ok(headers)
     }
 
-    /// Posts the lines, and returns once the endpoint has acknowledged them.
+    /// Posts a batch, and returns once the endpoint has acknowledged all of it. If the batch takes several requests,
+    /// all but the last end with the previous checkpoint.
     ///
     /// # Errors
     ///
-    /// Fails if the endpoint responds with a non-retryable status, or its certificate is not trusted.
-    pub(super) async fn post(&self, lines: Bytes, output: &Output) -> Result<(), CliError> {
+    /// Fails if the endpoint responds with a non-retryable status, finds a single change too large, or its certificate
+    /// is not trusted.
+    pub(super) async fn deliver(
+        &mut self,
+        mut changes: &str,
+        checkpoint: &str,
+        output: &Output,
+    ) -> Result<(), CliError> {
+        loop {
+            let (part, rest) = split_lines(changes, self.changes_max_bytes);
+            let body = [part, if rest.is_empty() { checkpoint } else { &self.checkpoint }].concat();
+            let body_bytes = body.len();
+            match self.post(body.into(), output).await? {
+                PostOutcome::Accepted if rest.is_empty() => break,
+                PostOutcome::Accepted => changes = rest,
+                PostOutcome::TooLarge if part.lines().nth(1).is_some() => {
+                    self.changes_max_bytes = part.len() / 2
+                }
+                PostOutcome::TooLarge => {
+                    let origin = self.url.origin().ascii_serialization();
+                    let problem = format!(
+                        "{origin} responded with 413 to a request of {body_bytes} bytes that cannot be divided"
+                    );
+                    let hint = "raise the endpoint's limit on the size of a body, and run the same command again";
+                    return Err(CliError::refused(Exit::Failed, problem, hint));
+                }
+            }
+        }
+        checkpoint.clone_into(&mut self.checkpoint);
+        Ok(())
+    }
+
+    async fn post(&self, lines: Bytes, output: &Output) -> Result<PostOutcome, CliError> {
         let origin = self.url.origin().ascii_serialization();
         let mut backoff = BACKOFF_INITIAL;
         loop {
             let request = self.client.post(self.url.clone()).headers(self.headers()?);
+            let mut pause = backoff;
             let problem = match request.body(lines.clone()).send().await {
-                Ok(response) if response.status().is_success() => return Ok(()),
+                Ok(response) if response.status().is_success() => return Ok(PostOutcome::Accepted),
+                Ok(response) if response.status() == StatusCode::PAYLOAD_TOO_LARGE => {
+                    return Ok(PostOutcome::TooLarge);
+                }
                 Ok(response) if !is_retryable(response.status()) => {
                     let problem = format!("{origin} responded with {}", response.status());
                     let hint = status_hint(response.status());
                     return Err(CliError::refused(Exit::Failed, problem, hint));
                 }
-                Ok(response) => response.status().to_string(),
+                Ok(response) => {
+                    let asked = response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok());
+                    let asked = asked.and_then(|text| retry_after(text, SystemClock.now()));
+                    pause = pause.max(asked.unwrap_or_default());
+                    response.status().to_string()
+                }
                 Err(error) if error.is_timeout() => {
                     format!("no response within {RESPONSE_TIMEOUT:?}")
                 }
@@ -180,11 +243,27 @@ impl Endpoint {
                 }
                 Err(error) => chain(&error.without_url()),
             };
-            output.notice(&format!("{origin}: {problem}; retrying in {backoff:?}"));
-            tokio::time::sleep(backoff).await;
+            output.notice(&format!("{origin}: {problem}; retrying in {pause:?}"));
+            tokio::time::sleep(pause).await;
             backoff = (2 * backoff).min(BACKOFF_MAX);
         }
     }
+}
+
+/// Splits complete lines after the last one that ends within `max_bytes`, but not before the end of the first.
+fn split_lines(lines: &str, max_bytes: usize) -> (&str, &str) {
+    let fitting = &lines.as_bytes()[..max_bytes.min(lines.len())];
+    let last = fitting.iter().rposition(|byte| *byte == b'\n').or_else(|| lines.find('\n'));
+    lines.split_at(last.map_or(lines.len(), |offset| offset + 1))
+}
+
+/// The delay of a `Retry-After` header, which has seconds or a date (RFC 9110, section 10.2.3).
+fn retry_after(text: &str, now: Timestamp) -> Option<Duration> {
+    let delay = text.trim().parse().ok().map(Duration::from_secs).or_else(|| {
+        let micros = chrono::DateTime::parse_from_rfc2822(text.trim()).ok()?.timestamp_micros();
+        Some(Timestamp(micros.try_into().ok()?).saturating_duration_since(now))
+    });
+    delay.map(|delay| delay.min(RETRY_AFTER_MAX))
 }
 
 /// Whether `error` is, or was caused by, the rejection of the endpoint's certificate.
@@ -218,5 +297,31 @@ fn status_hint(status: StatusCode) -> &'static str {
         "redirects are not followed; specify the final URL"
     } else {
         "the endpoint must accept a POST of JSON lines"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date() {
+        let now = Timestamp::from_millis(1_445_412_450_000);
+        for (text, seconds) in [
+            ("120", Some(120)),
+            ("Wed, 21 Oct 2015 07:28:00 GMT", Some(30)),
+            ("Wed, 21 Oct 2015 07:00:00 GMT", Some(0)),
+            ("999999999999", Some(3600)),
+            ("soon", None),
+        ] {
+            assert_eq!(retry_after(text, now), seconds.map(Duration::from_secs), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_part_has_whole_lines_and_at_least_one() {
+        let parts = [0, 5, 6, 99].map(|max_bytes| split_lines("ö\nbb\nc\n", max_bytes).0);
+        assert_eq!(parts, ["ö\n", "ö\n", "ö\nbb\n", "ö\nbb\nc\n"]);
+        assert_eq!(split_lines("", 9), ("", ""));
     }
 }

@@ -4,6 +4,8 @@
 mod cursor;
 mod endpoint;
 mod file;
+mod pipe;
+mod saved;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,49 +13,57 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Client, WatchOptions};
-use quorate_documents::into_text;
-use quorate_types::{Revision, chain, parse_duration};
+use quorate_types::{Revision, parse_duration};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use self::cursor::{Cursor, FeedScope};
 use self::endpoint::{Endpoint, EndpointArgs};
 use self::file::{FeedFile, Rotation};
+use self::pipe::{Pipe, WrittenBatch};
+use self::saved::CursorFile;
+use super::initial::{self, InitialValues, SnapshotPosition};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
+use crate::cli::output::Output;
 use crate::cli::output::json;
-use crate::cli::output::{Output, write_file};
 use crate::cli::signal::stop_signals;
 
 /// A batch is delivered once it reaches this size, or at the interval below.
 const BATCH_BYTES: usize = 512 << 10;
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
-const CURSOR_MAX_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   quorate feed orders/ --to orders.jsonl
-  quorate feed orders/ --to http://127.0.0.1:8080/changes --cursor orders.cursor
+  quorate feed orders/ --initial --to http://127.0.0.1:8080/changes
   quorate feed --to https://example.org/changes --to-header-file auth.txt --cursor all.cursor
   quorate feed --from 1762000000000000 | jq .
 
 Each change is a line of JSON, in order per key. A `resolved` line gives the revision up to which
-all changes have been delivered. Running the same command again resumes the feed, as long as the
-keyspace still has the necessary history.")]
+all changes have been delivered. Running the same command again resumes a feed to a file or a URL,
+or one with --cursor, as long as the keyspace still has the necessary history.
+
+In a pipe, --cursor passes a change once the reader has read it from the pipe and is still running.
+The feed cannot know whether the reader has processed it. To lose nothing when the reader fails, let
+it store the cursor of each `resolved` line with its results, and pass that to --from.")]
 pub(in crate::cli) struct FeedArgs {
     /// Key prefix [default: all keys]
     prefix: Option<OsString>,
     /// File to append to, or http[s]://[USER:PASSWORD@]HOST[:PORT]/PATH to post to [default: standard output]
     #[arg(long, value_name = "FILE|URL")]
     to: Option<String>,
-    /// File in which to save the feed's position, and from which to resume
+    /// File in which to save the feed's position, and from which to resume [default: next to the file, or for a URL in ~/.quorate/feeds]
     #[arg(long, value_name = "FILE")]
     cursor: Option<PathBuf>,
     /// Start a new feed after the cursor of a `resolved` line, or at a revision [default: now]
     #[arg(long, value_name = "CURSOR|REVISION", value_parser = parse_start)]
     from: Option<Start>,
+    /// Start a new feed with the current values
+    #[arg(long, conflicts_with = "from")]
+    initial: bool,
     /// Interval between `resolved` lines while there are no changes
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     resolved: Duration,
@@ -106,6 +116,16 @@ impl Sink {
         })
     }
 
+    fn default_cursor_file(&self, keys: &FeedScope) -> Result<CursorFile, CliError> {
+        match self {
+            Sink::Output => Ok(CursorFile::None),
+            Sink::File(_, file) => {
+                Ok(file.fallback_cursor_path().map_or(CursorFile::None, CursorFile::NextToFile))
+            }
+            Sink::Endpoint(endpoint) => CursorFile::for_url(&endpoint.address(), keys),
+        }
+    }
+
     async fn deliver(
         &mut self,
         changes: String,
@@ -130,8 +150,40 @@ impl Sink {
                 }
                 Ok(())
             }
-            Sink::Endpoint(endpoint) => endpoint.post((changes + checkpoint).into(), output).await,
+            Sink::Endpoint(endpoint) => endpoint.deliver(&changes, checkpoint, output).await,
         }
+    }
+}
+
+/// Delivers batches, and saves the cursor as far as they are known to have arrived.
+struct Delivery {
+    sink: Sink,
+    cursor_file: CursorFile,
+    /// Set if the sink is a pipe and the cursor is saved.
+    pipe: Option<Pipe>,
+    output: Output,
+}
+
+impl Delivery {
+    /// Delivers the first batch, which is empty. Its checkpoint marks the point from which no change is missed.
+    async fn start(&mut self, cursor: Cursor) -> Result<(), CliError> {
+        // The feed may be stopped before its sink accepts anything.
+        self.cursor_file.save(&cursor, &self.output)?;
+        self.send(String::new(), cursor).await
+    }
+
+    async fn send(&mut self, changes: String, cursor: Cursor) -> Result<(), CliError> {
+        let (checkpoint, change_bytes) = (cursor.to_checkpoint(), changes.len());
+        let read_bytes = self.pipe.as_ref().map_or(0, Pipe::read_bytes);
+        self.sink.deliver(changes, &checkpoint, &mut self.output).await?;
+        let arrived = match &mut self.pipe {
+            Some(pipe) => pipe.record(
+                WrittenBatch { change_bytes, checkpoint_bytes: checkpoint.len(), cursor },
+                read_bytes,
+            ),
+            None => Some(cursor),
+        };
+        arrived.map_or(Ok(()), |cursor| self.cursor_file.save(&cursor, &self.output))
     }
 }
 
@@ -143,50 +195,62 @@ pub(in crate::cli) async fn run(args: FeedArgs, session: Session) -> Result<(), 
     }
 }
 
-async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result<(), CliError> {
+async fn feed(args: FeedArgs, Session { client, output }: Session) -> Result<(), CliError> {
     let keys = feed_scope(&client, &args).await?;
-    let (mut sink, saved_cursor) = Sink::open(&args)?;
-    let saved_cursor = saved_cursor.or(load_cursor(args.cursor.as_deref())?);
-    let mut fallback_path = match &sink {
-        Sink::File(_, file) if args.cursor.is_none() => file.fallback_cursor_path(),
-        _ => None,
+    let (sink, sink_cursor) = Sink::open(&args)?;
+    let cursor_file = match args.cursor {
+        Some(path) => CursorFile::Named(path),
+        None => sink.default_cursor_file(&keys)?,
     };
-    let start = match saved_cursor.map(Start::After).or(args.from) {
-        Some(start) => Some(start),
-        None => load_fallback_cursor(fallback_path.as_deref(), &keys, &output)?.map(Start::After),
+    let saved = cursor_file.load(&keys, sink_cursor.is_some() || args.from.is_some(), &output)?;
+    let start = sink_cursor.or(saved).map(Start::After).or(args.from);
+    let snapshot = match &start {
+        Some(Start::After(cursor)) => cursor.snapshot_position(),
+        Some(Start::At(_)) | None => args.initial.then(SnapshotPosition::default),
     };
-    let (options, mut resolved) = initial_watch(&keys, start)?;
+    let (mut options, mut resolved) = initial_watch(&keys, start)?;
+    let mut initial = None;
+    if let Some(position) = snapshot {
+        let values = InitialValues::start(&client, &options, position.clone()).await?;
+        (options.from, resolved) = (Some(values.next_revision()), values.revision());
+        initial = Some((values, position.last_key));
+    }
     let mut watch =
         client.watch_per_range(WatchOptions { previous: args.previous, ..options }).await?;
-    // The first batch is empty. Its checkpoint marks the point from which no change is missed.
-    let mut changes = String::new();
+    let is_saved_output = matches!((&sink, &cursor_file), (Sink::Output, CursorFile::Named(_)));
+    let pipe = Pipe::new(std::io::stdout()).filter(|_| is_saved_output);
+    let mut delivery = Delivery { sink, cursor_file, pipe, output };
+    let first = Cursor::new(keys.clone(), resolved, watch.positions());
+    match initial {
+        Some((mut values, last_key)) => {
+            let cursor_after = |key| Cursor::in_snapshot(keys.clone(), resolved, key);
+            delivery.start(cursor_after(last_key)).await?;
+            while let Some(events) = values.next_page().await? {
+                let Some(last) = events.last() else { continue };
+                let mut lines = String::new();
+                lines.extend(events.iter().map(|event| format!("{}\n", initial::to_json(event))));
+                delivery.send(lines, cursor_after(last.entry.key.clone())).await?;
+            }
+            delivery.send(String::new(), first).await?;
+        }
+        None => delivery.start(first).await?,
+    }
     loop {
-        let cursor = Cursor::new(keys.clone(), resolved, watch.positions());
-        sink.deliver(std::mem::take(&mut changes), &cursor.to_checkpoint(), &mut output).await?;
-        if let Some(path) = &args.cursor {
-            write_file(path, format!("{cursor}\n").as_bytes())?;
-        }
-        if let Some(path) = &fallback_path
-            && let Err(error) = write_file(path, format!("{cursor}\n").as_bytes())
-        {
-            output.notice(&format!(
-                "warning: {}; without --cursor, the feed cannot resume if its file is rotated while it is stopped",
-                chain(&error)
-            ));
-            fallback_path = None;
-        }
-        let delivered = Instant::now();
+        let (delivered, mut changes) = (Instant::now(), String::new());
         loop {
             let batch = watch.next_batch().await?;
             resolved = resolved.max(batch.complete);
             changes.extend(
                 batch.events.iter().map(|event| format!("{}\n", Value::from(json::event(event)))),
             );
-            let interval = if changes.is_empty() { args.resolved } else { BATCH_INTERVAL };
+            let is_idle =
+                changes.is_empty() && !delivery.pipe.as_ref().is_some_and(Pipe::can_advance);
+            let interval = if is_idle { args.resolved } else { BATCH_INTERVAL };
             if changes.len() >= BATCH_BYTES || delivered.elapsed() >= interval {
                 break;
             }
         }
+        delivery.send(changes, Cursor::new(keys.clone(), resolved, watch.positions())).await?;
     }
 }
 
@@ -204,37 +268,6 @@ async fn feed_scope(client: &Client, args: &FeedArgs) -> Result<FeedScope, CliEr
         id: keyspace.id,
         prefix: args.prefix.as_deref().map(input::argument).unwrap_or_default(),
     })
-}
-
-/// Loads the cursor file, or returns `None` if it does not exist yet.
-fn load_cursor(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
-    let Some(path) = path.filter(|path| !matches!(path.try_exists(), Ok(false))) else {
-        return Ok(None);
-    };
-    let text = into_text(input::read_file(path, CURSOR_MAX_BYTES)?).unwrap_or_default();
-    let invalid = |reason| {
-        CliError::usage(
-            format!("{}: {reason}", path.display()),
-            "delete the file to start a new feed",
-        )
-    };
-    text.parse().map(Some).map_err(invalid)
-}
-
-/// Loads the cursor of a feed whose file was rotated while it was stopped, if it is for the same keys.
-fn load_fallback_cursor(
-    path: Option<&Path>,
-    keys: &FeedScope,
-    output: &Output,
-) -> Result<Option<Cursor>, CliError> {
-    let cursor = load_cursor(path)?.filter(|cursor| cursor.keys == *keys);
-    if let (Some(path), Some(_)) = (path, &cursor) {
-        output.notice(&format!(
-            "resuming after the feed's previous file; to start a new feed instead, delete {}",
-            path.display()
-        ));
-    }
-    Ok(cursor)
 }
 
 /// Returns the options of the feed's watch and the initial resolved revision.
@@ -258,7 +291,10 @@ fn initial_watch(
             let problem = format!(
                 "the cursor belongs to other keys: `{prefix}` in keyspace {keyspace} (id {id})"
             );
-            Err(CliError::usage(problem, "use separate files for each feed"))
+            Err(CliError::usage(
+                problem,
+                "use separate files for each feed, or delete the cursor's file to start a new one",
+            ))
         }
     }
 }
