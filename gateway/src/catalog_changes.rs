@@ -1,15 +1,21 @@
 //! Commits changes of the catalog for a request, and converts their failures to errors for clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_proto::internal::Catalog;
 use quorate_proto::options::OptionsError;
+use quorate_proto::v1;
 use quorate_raft::{RaftNode, UpdateError};
-use quorate_types::{Effect, KeyspaceOptions, Splitting, Survive};
+use quorate_types::{Effect, KeyspaceOptions, MISSING_NODES_METADATA, Reason, Splitting, Survive};
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::request::errors::GatewayError;
+
+/// Maximum time by which [`await_all_nodes`] ends early, so that its error reaches a client that is still waiting.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Computes the next catalog from the current one. It is called again if the catalog changes concurrently.
 pub type CatalogChange<'a> = &'a (dyn Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync);
@@ -35,6 +41,39 @@ pub(crate) async fn change_topology(
     change: CatalogChange<'_>,
 ) -> Result<Arc<CatalogView>, GatewayError> {
     node.update_catalog(deadline, change).await.map_err(|error| topology_error(field, error))
+}
+
+/// Waits until every node has saved the catalog of this epoch. A change that protects data needs this, because
+/// a node that is cut off keeps serving with its old catalog.
+///
+/// # Errors
+///
+/// `NOT_CONVERGED` with the effect `applied`. It names the nodes that have not confirmed the change.
+pub async fn await_all_nodes(
+    node: &RaftNode,
+    epoch: u64,
+    deadline: Instant,
+) -> Result<(), GatewayError> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let until = deadline - RESPONSE_TIME_MAX.min(remaining / 5);
+    let missing = node.nodes_without_catalog(epoch, until).await;
+    let ids = Vec::from_iter(missing.iter().map(ToString::to_string));
+    let nodes = match &ids[..] {
+        [] => return Ok(()),
+        [id] => format!("node {id}"),
+        _ => format!("nodes {}", ids.join(", ")),
+    };
+    Err(GatewayError::Remote(Box::new(v1::Error {
+        code: (Code::DeadlineExceeded as i32).cast_unsigned(),
+        message: format!(
+            "the change is committed, but {nodes} did not confirm it in time; a node that is cut off serves \
+             requests without the change until it reconnects"
+        ),
+        reason: Reason::NotConverged.as_str().to_owned(),
+        effect: Effect::Applied.as_str().to_owned(),
+        metadata: [(MISSING_NODES_METADATA.to_owned(), ids.join(","))].into_iter().collect(),
+        ..v1::Error::default()
+    })))
 }
 
 /// Returns the default options of a new keyspace. The replication factor is the number of nodes, capped at

@@ -11,6 +11,9 @@ use thiserror::Error;
 
 use crate::limits::ERROR_INPUT_MAX_CHARACTERS;
 
+/// The entry of an error's metadata with the IDs of the nodes that have not confirmed a change, separated by commas.
+pub const MISSING_NODES_METADATA: &str = "missing_nodes";
+
 /// A failed operation's effect on the data. Every user-facing error reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -106,7 +109,8 @@ reasons! {
     NoMajority = "NO_MAJORITY",
     /// No reachable replica, or no log, has caught up with the session token.
     NotCaughtUp = "NOT_CAUGHT_UP",
-    /// Not all primaries have received and committed the specified writes.
+    /// Not all primaries have received and committed the specified writes, or not all nodes have confirmed a
+    /// change that protects data.
     NotConverged = "NOT_CONVERGED",
     /// No reachable replica meets the staleness bound.
     StalenessExceeded = "STALENESS_EXCEEDED",

@@ -41,7 +41,7 @@ pub mod hex;
 pub use async_recursion::async_recursion as boxed_future;
 pub use causal::{Actor, Context, Dot};
 pub use duration::{format_duration, parse_duration};
-pub use error::{Effect, FieldError, ParseError, Reason, chain};
+pub use error::{Effect, FieldError, MISSING_NODES_METADATA, ParseError, Reason, chain};
 pub use expiry_clock::ExpiryClock;
 pub use ids::{Author, ClientId, KeyspaceId, LeaseId, NodeId, RangeId, RequestHandle, RequestId};
 pub use key::{

@@ -191,12 +191,19 @@ fn describe_effect(error: &ClientError) -> String {
     };
     match error.effect() {
         Effect::None => String::new(),
+        Effect::Applied if error.missing_nodes().is_some() => "effect: applied\n".to_owned(),
         Effect::Applied => format!("effect: applied\nrequest id: {id}\n"),
         Effect::Unknown => format!("effect: unknown\nrequest id: {id}\n"),
     }
 }
 
 fn client_hint(error: &ClientError) -> Option<String> {
+    if error.missing_nodes().is_some() {
+        return Some(
+            "reconnect or stop each such node; `quorate status` shows which respond, and --no-wait skips this check"
+                .to_owned(),
+        );
+    }
     if error.effect() == Effect::Unknown {
         return Some(match error.handle() {
             Some(handle) => format!("`quorate outcome {handle}` shows whether it was applied"),

@@ -5,6 +5,7 @@
 //! the process's exit code.
 
 mod access;
+mod all_nodes;
 mod changes;
 mod cluster;
 mod completions;

@@ -31,9 +31,9 @@ impl Admin {
     /// # Errors
     ///
     /// See [`ClientError`]; `FIELD_INVALID` explains why the change was rejected and what to do
-    /// first.
+    /// first. See also [`Admin::wait_for_all_nodes`].
     pub async fn change_access(&self, change: Change) -> Result<(), ClientError> {
-        let request = v1::ChangeAccessRequest { change: Some(change) };
+        let request = v1::ChangeAccessRequest { change: Some(change), no_wait: self.no_wait };
         let changed = self.call_service(
             Endpoint::access,
             RetryPolicy::IfNotApplied,

@@ -58,11 +58,22 @@ pub struct Upkeep {
 #[derive(Clone, Debug)]
 pub struct Admin {
     client: Client,
+    /// See [`Admin::wait_for_all_nodes`].
+    pub(crate) no_wait: bool,
 }
 
 impl Admin {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client }
+        Self { client, no_wait: false }
+    }
+
+    /// Sets whether a change that protects data succeeds only once every node has it, which is the default. Such a
+    /// change sets a schema or a secret mark, or takes access away. If a node does not confirm it within the
+    /// client's timeout, it stays in effect, and the call fails with `NOT_CONVERGED` and [`Effect::Applied`].
+    /// [`ClientError::missing_nodes`] then names the nodes.
+    #[must_use]
+    pub fn wait_for_all_nodes(self, wait: bool) -> Self {
+        Self { no_wait: !wait, ..self }
     }
 
     /// Creates a keyspace. The cluster splits its ranges automatically if its options allow that.
@@ -155,7 +166,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `KEYSPACE_NOT_FOUND`, `FIELD_INVALID`.
+    /// See [`ClientError`] and [`Admin::wait_for_all_nodes`]; reason `KEYSPACE_NOT_FOUND`, `FIELD_INVALID`.
     pub async fn alter_keyspace(
         &self,
         name: &str,
@@ -242,6 +253,7 @@ impl Admin {
         &self,
         request: v1::AlterKeyspaceRequest,
     ) -> Result<v1::Keyspace, ClientError> {
+        let request = v1::AlterKeyspaceRequest { no_wait: self.no_wait, ..request };
         // Setting options is idempotent.
         let response = self
             .call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {

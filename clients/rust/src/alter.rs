@@ -76,6 +76,7 @@ impl Admin {
             together: maintenance.together,
             evict_above_bytes: maintenance.evict_above_bytes,
             geography: maintenance.geography,
+            ..v1::AlterKeyspaceRequest::default()
         };
         self.alter(request).await
     }

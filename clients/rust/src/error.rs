@@ -151,6 +151,12 @@ impl ClientError {
         }
     }
 
+    /// If a change is in effect but not all nodes have confirmed it, their IDs, separated by commas. See
+    /// [`Admin::wait_for_all_nodes`](crate::Admin::wait_for_all_nodes).
+    pub fn missing_nodes(&self) -> Option<&str> {
+        self.metadata(quorate_types::MISSING_NODES_METADATA)
+    }
+
     /// Whether the unchanged request may succeed later. If the [`effect`](Self::effect) is unknown,
     /// the retry must carry the same request ID.
     pub fn is_retryable(&self) -> bool {

@@ -115,6 +115,31 @@ impl Admin {
         .await
     }
 
+    /// Like [`Client::set_secret`], in any keyspace.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::set_secret`].
+    pub async fn set_secret(
+        &self,
+        keyspace: &str,
+        prefix: &str,
+        is_secret: bool,
+    ) -> Result<(), ClientError> {
+        if prefix.starts_with(RESERVED_PREFIX) || prefix.len() > KEY_MAX_BYTES {
+            let problem = format!(
+                "must have at most {KEY_MAX_BYTES} bytes, and not start with {RESERVED_PREFIX}"
+            );
+            return Err(FieldError::new("prefix", problem).into());
+        }
+        let schema = if is_secret { "{}" } else { "" };
+        let change = KeyspaceChange {
+            schemas: vec![(format!("{MARK_PREFIX}{prefix}"), schema.to_owned())],
+            ..KeyspaceChange::default()
+        };
+        self.alter_keyspace(keyspace, change).await.map(drop)
+    }
+
     /// Rewrites the pages of one request, and adds their results to `report`.
     async fn rewrite_pages(
         &self,
@@ -162,24 +187,15 @@ impl Client {
     }
 
     /// Sets whether later writes of the keys that start with `prefix` are encrypted. Needs admin permission on
-    /// the prefix. [`Client::rewrite_secrets`] converts the existing values.
+    /// the prefix. The nodes encrypt existing values in the background; [`Client::rewrite_secrets`] converts them
+    /// at once, in either direction.
     ///
     /// # Errors
     ///
     /// The prefix is reserved or too long, the node has no encryption key, or the keyspace cannot have secrets.
+    /// See also [`Admin::wait_for_all_nodes`].
     pub async fn set_secret(&self, prefix: &str, is_secret: bool) -> Result<(), ClientError> {
-        if prefix.starts_with(RESERVED_PREFIX) || prefix.len() > KEY_MAX_BYTES {
-            let problem = format!(
-                "must have at most {KEY_MAX_BYTES} bytes, and not start with {RESERVED_PREFIX}"
-            );
-            return Err(FieldError::new("prefix", problem).into());
-        }
-        let schema = if is_secret { "{}" } else { "" };
-        let change = KeyspaceChange {
-            schemas: vec![(format!("{MARK_PREFIX}{prefix}"), schema.to_owned())],
-            ..KeyspaceChange::default()
-        };
-        self.admin().alter_keyspace(self.keyspace_name(), change).await.map(drop)
+        self.admin().set_secret(self.keyspace_name(), prefix, is_secret).await
     }
 
     /// Writes the values under these prefixes, and their configuration histories, again, so that the current

@@ -350,6 +350,7 @@ mod tests {
         let schema = v1::PrefixSchema { prefix: "app/".to_owned(), schema: String::new() };
         let mut alter = v1::AlterKeyspaceRequest {
             geography: None,
+            no_wait: false,
             name: "k".to_owned(),
             options: Some(v1::KeyspaceOptions {
                 schemas: vec![schema],

@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 
 use super::Principal;
 use crate::access::Authorizer;
+use crate::catalog_changes::await_all_nodes;
 use crate::random::random_bytes;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
@@ -57,15 +58,16 @@ impl Authorizer {
     }
 
     /// Changes the catalog, then waits up to [`PROPAGATION_TIMEOUT`] for all reachable nodes to have the new version.
+    /// Returns its epoch.
     pub(crate) async fn change_and_propagate(
         &self,
         deadline: Instant,
         change: impl Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync,
-    ) -> Result<(), UpdateError> {
+    ) -> Result<u64, UpdateError> {
         let epoch = self.node.update_catalog(deadline, change).await?.epoch();
         let until = deadline.min(Instant::now() + PROPAGATION_TIMEOUT);
         self.node.await_catalog_everywhere(epoch, until).await;
-        Ok(())
+        Ok(epoch)
     }
 
     /// Verifies a user name and password against this node's catalog, and returns a session.
@@ -99,14 +101,15 @@ impl Authorizer {
         })
     }
 
-    async fn change_access(&self, deadline: Instant, change: &Change) -> Result<(), GatewayError> {
+    /// Commits a change, and returns the epoch of its catalog.
+    async fn change_access(&self, deadline: Instant, change: &Change) -> Result<u64, GatewayError> {
         let key = random_bytes::<32>(&self.node);
         match self.change_and_propagate(deadline, |base| {
                 Ok(with_session_key(with_access(base, change)?, &key))
             })
             .await
         {
-            Ok(()) => Ok(()),
+            Ok(epoch) => Ok(epoch),
             Err(UpdateError::Refused(refused)) => {
                 Err(GatewayError::field("access", refused.to_string()))
             }
@@ -263,7 +266,7 @@ impl Access for AccessService {
     ) -> Result<Response<v1::ChangeAccessResponse>, Status> {
         let deadline = deadline::for_call(request.metadata(), Instant::now())?;
         let principal = Principal::from_extensions(request.extensions());
-        let requested = request.into_inner().change;
+        let v1::ChangeAccessRequest { change: requested, no_wait } = request.into_inner();
         let requested =
             requested.ok_or_else(|| GatewayError::field("change", "no change specified"))?;
         principal.record_change(describe_change(&requested));
@@ -277,7 +280,10 @@ impl Access for AccessService {
             self.0.authorize_one(&principal, &ADMIN)?;
         }
         let change = self.0.to_catalog_change(&principal, requested).await?;
-        self.0.change_access(deadline, &change).await?;
+        let epoch = self.0.change_access(deadline, &change).await?;
+        if change.takes_access_away() && !no_wait {
+            await_all_nodes(&self.0.node, epoch, deadline).await?;
+        }
         Ok(Response::new(v1::ChangeAccessResponse {}))
     }
 

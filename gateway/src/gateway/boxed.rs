@@ -119,5 +119,5 @@ boxed! {
         principal: &'a Principal,
         aggregate: v1::change_access_request::Change,
     ) -> Result<Change, GatewayError>;
-    fn authorizer.change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
+    fn authorizer.change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<u64, UpdateError>;
 }

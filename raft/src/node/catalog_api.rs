@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_cluster::version::ClusterVersion;
 use quorate_proto::internal as wire;
+use quorate_types::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -47,6 +48,12 @@ impl RaftNode {
     /// Waits until all reachable nodes have at least this catalog epoch, or until the deadline.
     pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
         self.inner.peers.await_catalog_everywhere(epoch, deadline).await;
+    }
+
+    /// Waits until all nodes, reachable or not, have at least this catalog epoch on disk. Returns those that
+    /// have not confirmed it by the deadline. A node that is drained and unreachable counts as scaled down.
+    pub async fn nodes_without_catalog(&self, epoch: u64, deadline: Instant) -> Vec<NodeId> {
+        self.inner.peers.nodes_without_catalog(epoch, deadline).await
     }
 
     /// Updates the catalog by compare-and-set. `change` computes the next catalog from the current one, and

@@ -278,6 +278,7 @@ impl Inner {
         let catalog = self.catalog.current();
         wire::NodeBeat {
             catalog_epoch: catalog.epoch(),
+            unsaved_epochs: catalog.epoch().saturating_sub(self.catalog.saved_epoch()),
             version: CLUSTER_VERSION.0,
             disk: Some(self.disks.own()),
             reached: self.log.stats().synced_sequence,

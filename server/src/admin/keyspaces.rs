@@ -13,7 +13,9 @@ use quorate_cluster::etcd_settings::{compacts_automatically, set_compaction};
 use quorate_cluster::indexes::IndexView;
 use quorate_cluster::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
 use quorate_gateway::access::Principal;
-use quorate_gateway::catalog_changes::{default_options, options_error, splitting};
+use quorate_gateway::catalog_changes::{
+    await_all_nodes, default_options, options_error, splitting,
+};
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::{any_keyspace, check_catalog_loaded, check_open};
 use quorate_gateway::request::secret_marks::{affected_prefix, check_secrets, marks};
@@ -75,7 +77,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// The request changes an immutable option. See also [`GatewayError`].
+    /// The request changes an immutable option, or not all nodes confirm a schema or mark. See also [`GatewayError`].
     pub async fn alter_keyspace(
         self,
         request: v1::AlterKeyspaceRequest,
@@ -116,7 +118,9 @@ impl Admin<'_> {
                 check_secrets(next, name)
             })
             .await?;
-        if changes_marks {
+        if !request.no_wait && wire.schemas.iter().any(|entry| !entry.schema.is_empty()) {
+            await_all_nodes(self.node(), catalog.epoch(), deadline).await?;
+        } else if changes_marks {
             // The client may send its next write to any node.
             self.node().await_catalog_everywhere(catalog.epoch(), deadline).await;
         }

@@ -11,7 +11,7 @@ use quorate_cluster::history_start::discard_revisions;
 use quorate_cluster::restores::{Restore, with_restore, with_restore_started};
 use quorate_cluster::splits::set_splitting;
 use quorate_gateway::Gateway;
-use quorate_gateway::catalog_changes::splitting;
+use quorate_gateway::catalog_changes::{await_all_nodes, splitting};
 use quorate_gateway::keyring::settings::set_needed_keys;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::any_keyspace;
@@ -214,7 +214,11 @@ pub(super) async fn restore_users(
         .boxed()
         .change_topology(deadline, "users", &|base| with_users_restored(base, &saved, &key))
         .await?;
-    gateway.node().await_catalog_everywhere(changed.epoch(), deadline).await;
+    if request.check_rights {
+        await_all_nodes(gateway.node(), changed.epoch(), deadline).await?;
+    } else {
+        gateway.node().await_catalog_everywhere(changed.epoch(), deadline).await;
+    }
     Ok(v1::RestoreUsersResponse {
         users: u32::try_from(count(&changed).saturating_sub(before)).unwrap_or(u32::MAX),
     })

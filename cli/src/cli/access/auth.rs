@@ -4,7 +4,8 @@ use clap::Subcommand;
 use quorate_proto::v1::change_access_request::Change;
 use serde_json::json;
 
-use super::{access, change};
+use super::{access, change, restrict};
+use crate::cli::all_nodes::AllNodesArgs;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -19,7 +20,10 @@ pub(in crate::cli) enum AuthCommand {
 The command is rejected if you, or all users, would be unable to disable access control again.
 Existing users and tokens take effect immediately, so review `quorate user list` and
 `quorate token list` first.")]
-    Enable,
+    Enable {
+        #[command(flatten)]
+        wait: AllNodesArgs,
+    },
     /// Disable access control, giving all clients full access
     #[command(after_help = "Example:
   quorate auth disable
@@ -39,10 +43,10 @@ pub(in crate::cli) async fn run(
     mut session: Session,
 ) -> Result<(), CliError> {
     match command {
-        AuthCommand::Enable => {
+        AuthCommand::Enable { wait } => {
             let message = "enabled: permissions are checked";
             let object = json!({"enabled": true});
-            change(&mut session, Change::Enable(true), message, object).await?;
+            restrict(&mut session, &wait, Change::Enable(true), message, object).await?;
         }
         AuthCommand::Disable { confirm } => {
             let question = "Give full access to every client that can connect?";

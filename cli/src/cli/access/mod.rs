@@ -16,6 +16,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::Change;
 use serde_json::{Value, json};
 
+use super::all_nodes::AllNodesArgs;
 use super::error::CliError;
 use super::exit::Exit;
 use super::global::Session;
@@ -35,6 +36,18 @@ async fn change(
     object: Value,
 ) -> Result<(), CliError> {
     session.client.admin().change_access(change).await?;
+    session.output.text_or_json(message, &object)
+}
+
+/// Like [`change`], for a change that takes access away.
+async fn restrict(
+    session: &mut Session,
+    wait: &AllNodesArgs,
+    change: Change,
+    message: &str,
+    object: Value,
+) -> Result<(), CliError> {
+    wait.admin(&session.client).change_access(change).await?;
     session.output.text_or_json(message, &object)
 }
 

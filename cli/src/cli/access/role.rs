@@ -5,7 +5,10 @@ use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::{Change, RoleGrant};
 use serde_json::{Value, json};
 
-use super::{access, change, format_prefix, grant_json, not_found_error, permission_names};
+use super::{
+    access, change, format_prefix, grant_json, not_found_error, permission_names, restrict,
+};
+use crate::cli::all_nodes::AllNodesArgs;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -41,6 +44,8 @@ On a terminal, asks for confirmation unless --yes is given."
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
+        #[command(flatten)]
+        wait: AllNodesArgs,
     },
     /// Grant a role permissions on a key prefix
     #[command(after_help = "Example:
@@ -56,7 +61,12 @@ keyspaces, it also allows managing nodes, users and roles. No permission implies
   quorate role revoke app-writer --keyspace orders --prefix app/ write
 
 The keyspace and prefix must match a grant shown by `quorate role describe`.")]
-    Revoke(GrantArgs),
+    Revoke {
+        #[command(flatten)]
+        args: GrantArgs,
+        #[command(flatten)]
+        wait: AllNodesArgs,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -114,24 +124,24 @@ pub(in crate::cli) async fn run(
         }
         RoleCommand::List => list(&mut session).await?,
         RoleCommand::Describe { name } => describe(&name, &mut session).await?,
-        RoleCommand::Remove { name, confirm } => {
+        RoleCommand::Remove { name, confirm, wait } => {
             let question = format!("Remove role {name} and revoke it from all users?");
             if !confirm.confirm(&session.output, &question)? {
                 return Ok(());
             }
             let object = json!({"name": name, "removed": true});
             let message = format!("removed {name}");
-            change(&mut session, Change::RemoveRole(name), &message, object).await?;
+            restrict(&mut session, &wait, Change::RemoveRole(name), &message, object).await?;
         }
         RoleCommand::Grant(args) => {
             let role_grant = args.grant(&keyspace);
             let (message, object) = describe_change(&role_grant, "has", "granted");
             change(&mut session, Change::Grant(role_grant), &message, object).await?;
         }
-        RoleCommand::Revoke(args) => {
+        RoleCommand::Revoke { args, wait } => {
             let role_grant = args.grant(&keyspace);
             let (message, object) = describe_change(&role_grant, "no longer has", "revoked");
-            change(&mut session, Change::Revoke(role_grant), &message, object).await?;
+            restrict(&mut session, &wait, Change::Revoke(role_grant), &message, object).await?;
         }
     }
     session.output.flush()

@@ -7,7 +7,8 @@ use quorate_proto::v1::change_access_request::Change;
 use quorate_types::{Timestamp, parse_duration};
 use serde_json::json;
 
-use super::{access, change};
+use super::{access, restrict};
+use crate::cli::all_nodes::AllNodesArgs;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -31,6 +32,8 @@ unless --yes is given.")]
         id: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
+        #[command(flatten)]
+        wait: AllNodesArgs,
     },
 }
 
@@ -57,14 +60,14 @@ pub(in crate::cli) async fn run(
     match command {
         TokenCommand::Create(args) => create(&args, &mut session).await?,
         TokenCommand::List => list(&mut session).await?,
-        TokenCommand::Revoke { id, confirm } => {
+        TokenCommand::Revoke { id, confirm, wait } => {
             let question = format!("Revoke token {id}? Applications that use it will be rejected.");
             if !confirm.confirm(&session.output, &question)? {
                 return Ok(());
             }
             let object = json!({"id": id, "revoked": true});
             let message = format!("revoked {id}");
-            change(&mut session, Change::RevokeToken(id), &message, object).await?;
+            restrict(&mut session, &wait, Change::RevokeToken(id), &message, object).await?;
         }
     }
     session.output.flush()

@@ -6,7 +6,10 @@ use quorate_proto::v1::{AccessUser, UserLimits};
 use serde_json::{Value, json};
 
 use super::password::PasswordArgs;
-use super::{access, change, format_prefix, grant_json, not_found_error, permission_names};
+use super::{
+    access, change, format_prefix, grant_json, not_found_error, permission_names, restrict,
+};
+use crate::cli::all_nodes::AllNodesArgs;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -54,6 +57,8 @@ On a terminal, asks for confirmation unless --yes is given."
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
+        #[command(flatten)]
+        wait: AllNodesArgs,
     },
     /// Set a user's password
     #[command(after_help = "Example:
@@ -67,6 +72,8 @@ opened with the old password are ended.")]
         name: String,
         #[command(flatten)]
         password: PasswordArgs,
+        #[command(flatten)]
+        wait: AllNodesArgs,
     },
     /// Set a user's per-node rate and concurrency limits
     #[command(after_help = "Example:
@@ -96,6 +103,8 @@ to retry.")]
         name: String,
         /// Role name
         role: String,
+        #[command(flatten)]
+        wait: AllNodesArgs,
     },
 }
 
@@ -130,16 +139,16 @@ pub(in crate::cli) async fn run(
         UserCommand::Limit { name, limits } => limit(name, &limits, &mut session).await?,
         UserCommand::List => list(&mut session).await?,
         UserCommand::Describe { name } => describe(&name, &mut session).await?,
-        UserCommand::Remove { name, confirm } => {
+        UserCommand::Remove { name, confirm, wait } => {
             let question = format!("Remove user {name} and all of its tokens?");
             if !confirm.confirm(&session.output, &question)? {
                 return Ok(());
             }
             let object = json!({"name": name, "removed": true});
             let message = format!("removed {name}");
-            change(&mut session, Change::RemoveUser(name), &message, object).await?;
+            restrict(&mut session, &wait, Change::RemoveUser(name), &message, object).await?;
         }
-        UserCommand::Passwd { name, password } => {
+        UserCommand::Passwd { name, password, wait } => {
             let password = password.read(&name, true)?;
             let has_password = !password.is_empty();
             let object = json!({"name": name, "password": has_password});
@@ -150,7 +159,7 @@ pub(in crate::cli) async fn run(
             };
             let user = name;
             let set = Change::SetPassword(SetPassword { user, password });
-            change(&mut session, set, &message, object).await?;
+            restrict(&mut session, &wait, set, &message, object).await?;
         }
         UserCommand::GrantRole { name, role } => {
             let object = json!({"name": name, "role": role, "granted": true});
@@ -159,12 +168,12 @@ pub(in crate::cli) async fn run(
             let grant = Change::GrantRole(UserRole { user, role });
             change(&mut session, grant, &message, object).await?;
         }
-        UserCommand::RevokeRole { name, role } => {
+        UserCommand::RevokeRole { name, role, wait } => {
             let object = json!({"name": name, "role": role, "revoked": true});
             let message = format!("{name} no longer has the role {role}");
             let user = name;
             let revoke = Change::RevokeRole(UserRole { user, role });
-            change(&mut session, revoke, &message, object).await?;
+            restrict(&mut session, &wait, revoke, &message, object).await?;
         }
     }
     session.output.flush()

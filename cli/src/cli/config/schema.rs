@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use quorate_client::config::ConfigPrefix;
 use quorate_client::secrets::MARK_PREFIX;
-use quorate_client::{Client, KeyspaceChange};
+use quorate_client::{Admin, Client, KeyspaceChange};
 use quorate_documents::{Form, Node, line, parse, text_of, write};
 use quorate_types::limits::SCHEMA_MAX_BYTES;
 use serde_json::json;
 
+use super::super::all_nodes::AllNodesArgs;
 use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
@@ -38,13 +39,14 @@ A put, compare-and-set, transaction or batch with an invalid value is rejected, 
 the value and the reason. Existing values are not checked. A value is parsed as JSON if possible
 and is a string otherwise: 5432 is a number, web is a string. If the key ends in .yaml or .yml,
 the value must be a YAML document. A value must match the schemas of all prefixes of its key.
-Schema changes reach the nodes after a short delay. Remote schemas are never fetched, so a schema
-that references one by URL is rejected."#)]
+Remote schemas are never fetched, so a schema that references one by URL is rejected."#)]
 pub(in crate::cli) struct SetArgs {
     /// Key prefix
     prefix: OsString,
     /// JSON Schema file, or `-` for standard input
     file: PathBuf,
+    #[command(flatten)]
+    wait: AllNodesArgs,
 }
 
 #[derive(Args, Debug)]
@@ -91,9 +93,13 @@ async fn schemas(client: &Client) -> Result<Vec<(String, String)>, CliError> {
     Ok(schemas.map(|entry| (entry.prefix, entry.schema)).collect())
 }
 
-async fn change(client: &Client, prefix: String, schema: String) -> Result<(), CliError> {
+async fn change(
+    admin: &Admin,
+    client: &Client,
+    prefix: String,
+    schema: String,
+) -> Result<(), CliError> {
     let change = KeyspaceChange { schemas: vec![(prefix, schema)], ..KeyspaceChange::default() };
-    let admin = client.admin();
     admin.alter_keyspace(client.keyspace_name(), change).await?;
     Ok(())
 }
@@ -109,7 +115,7 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     let text = text_of(&text).map_err(|error| invalid_json(error.to_string()))?;
     let schema = parse(&text, Form::Json).map_err(|error| invalid_json(error.to_string()))?;
     let schema = line(&schema);
-    change(&client, prefix.clone(), schema.clone()).await?;
+    change(&args.wait.admin(&client), &client, prefix.clone(), schema.clone()).await?;
     if output.is_json() {
         output.line(as_json(&prefix, &schema))?;
     } else {
@@ -158,7 +164,7 @@ async fn remove(args: DropArgs, session: Session) -> Result<(), CliError> {
     if !existing.iter().any(|(known, _)| *known == prefix) {
         return Err(no_schema(&prefix));
     }
-    change(&client, prefix.clone(), String::new()).await?;
+    change(&client.admin(), &client, prefix.clone(), String::new()).await?;
     if output.is_json() {
         output.json(&json!({"prefix": prefix}))?;
     } else {

@@ -1,12 +1,14 @@
 //! `quorate config secret`: marks prefixes as secret, and rewrites their values.
 
 use clap::Subcommand;
+use quorate_client::Client;
 use quorate_client::secrets::RewriteReport;
 use quorate_transfer::display_key;
 use quorate_types::Reason;
 use serde_json::json;
 
 use super::secret_keys;
+use crate::cli::all_nodes::AllNodesArgs;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -22,10 +24,12 @@ pub(in crate::cli) enum SecretCommand {
   quorate config secret mark app/tokens/
 
 All nodes need --secret-keys. Mark a prefix before you write to it: existing values are encrypted
-too, but their earlier copies remain on disk and in backups.")]
+too, but their earlier copies remain on disk and in earlier backups.")]
     Mark {
         /// Key prefix, without wildcards
         prefix: String,
+        #[command(flatten)]
+        wait: AllNodesArgs,
     },
     /// Remove a mark, and store the values unencrypted
     #[command(after_help = "Example:
@@ -59,7 +63,7 @@ Values keep their leases and expiry, and get new revisions. It is safe to run ag
 
 pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let (prefix, is_secret) = match command {
+    let (prefix, is_secret, admin) = match command {
         SecretCommand::Keys => return secret_keys::list(&client, &mut output).await,
         SecretCommand::Rotate(args) => {
             return secret_keys::rotate(args, &client, &mut output).await;
@@ -77,13 +81,13 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
             };
             return print_report(&mut output, &report);
         }
-        SecretCommand::Mark { prefix } if prefix.contains('*') => {
+        SecretCommand::Mark { prefix, .. } if prefix.contains('*') => {
             return Err(CliError::usage(
                 "wildcards are not supported",
                 "a mark covers all keys that start with its prefix",
             ));
         }
-        SecretCommand::Mark { prefix } => (prefix, true),
+        SecretCommand::Mark { prefix, wait } => (prefix, true, wait.admin(&client)),
         SecretCommand::Unmark { prefix, confirm } => {
             if !client.secrets().await?.prefixes().contains(&prefix) {
                 let hint = "`quorate config secret list` shows the marked prefixes";
@@ -96,28 +100,42 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
             if !confirm.confirm(&output, "Store these values and their history unencrypted?")? {
                 return Ok(());
             }
-            (prefix, false)
+            (prefix, false, client.admin())
         }
     };
     let was_exposed = !client.secrets().await?.covers(prefix.as_bytes());
-    client.set_secret(&prefix, is_secret).await?;
+    // A mark that some nodes lack is in effect, so existing values are rewritten before that is reported.
+    let confirmed = match admin.set_secret(client.keyspace_name(), &prefix, is_secret).await {
+        Err(error) if error.missing_nodes().is_none() => return Err(error.into()),
+        confirmed => confirmed.map_err(CliError::from),
+    };
     let state = if is_secret { "marked" } else { "no longer marked" };
     output.notice(&format!("{prefix:?} is {state} secret"));
+    let rewritten = rewrite_existing(&client, prefix, was_exposed, &mut output).await;
+    confirmed.and(rewritten)
+}
 
+/// Rewrites the values under a prefix whose mark has changed.
+async fn rewrite_existing(
+    client: &Client,
+    prefix: String,
+    was_exposed: bool,
+    output: &mut Output,
+) -> Result<(), CliError> {
     let rewritten = client.rewrite_secrets(&[prefix]).await;
     if let Err(error) = &rewritten {
         output.notice("existing values may be unchanged: run `quorate config secret rewrite PREFIX` with permission on the whole keyspace");
         if error.reason() == Some(Reason::PermissionDenied) {
-            return print_report(&mut output, &RewriteReport::default());
+            return print_report(output, &RewriteReport::default());
         }
     }
     let report = rewritten?;
     if was_exposed && report.rewritten > 0 {
         output.notice(
-            "values from before the mark remain in older files and backups: change any such secret",
+            "values from before the mark remain in older files and earlier backups: change any such secret",
         );
     }
-    print_report(&mut output, &report)
+    print_report(output, &report)
 }
 
 fn print_report(output: &mut Output, report: &RewriteReport) -> Result<(), CliError> {
@@ -149,6 +167,6 @@ pub(super) fn describe_omissions(output: &Output, report: &RewriteReport) -> Opt
     let problem = report
         .problem
         .as_deref()
-        .unwrap_or("it changed meanwhile, has siblings, or breaks a later rule of the keyspace");
+        .unwrap_or("it changed meanwhile, or breaks a later rule of the keyspace");
     Some(format!("skipped {} key(s), such as {first:?}: {problem}", report.skipped.len()))
 }

@@ -92,6 +92,10 @@ impl Admin {
                     shared.endpoints.mark_healthy(index);
                     return Ok(response);
                 }
+                Err(failure) if failure.effect() == Effect::Applied => {
+                    let attempts = retry_state.failures + 1;
+                    return Err(self.to_client_error(failure, started, attempts, Effect::Applied));
+                }
                 Err(failure) => failure,
             };
             let untried = visited.has_unvisited(shared.endpoints.len());

@@ -119,6 +119,29 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// Whether a node without this change may accept a request that it should refuse.
+    pub fn takes_access_away(&self) -> bool {
+        match self {
+            Change::Enable { .. }
+            | Change::RemoveUser(_)
+            | Change::SetPassword { .. }
+            | Change::RevokeRole { .. }
+            | Change::RemoveRole(_)
+            | Change::Revoke { .. }
+            | Change::RevokeToken { .. } => true,
+            Change::Batch(changes) => changes.iter().any(Change::takes_access_away),
+            Change::Disable
+            | Change::AddUser { .. }
+            | Change::SetLimits { .. }
+            | Change::GrantRole { .. }
+            | Change::AddRole(_)
+            | Change::Grant { .. }
+            | Change::AddToken { .. } => false,
+        }
+    }
+}
+
 fn refused(reason: impl Into<String>) -> CatalogError {
     CatalogError::Refused(reason.into())
 }

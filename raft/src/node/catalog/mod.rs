@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use prost::Message;
@@ -29,7 +30,9 @@ pub(crate) struct CatalogStore {
     /// Ranges that have ended, which the catalog may not reflect yet.
     ended: Mutex<BTreeSet<RangeId>>,
     /// The epoch of the copy on disk.
-    saved_epoch: Mutex<u64>,
+    saved_epoch: AtomicU64,
+    /// Held while the copy is written.
+    saving: Mutex<()>,
     /// Whether catalogs below [`OLDEST_VERSION`] are adopted, which only a migration needs.
     is_migrating: bool,
     /// The version of the last catalog that was too old to be adopted.
@@ -44,7 +47,8 @@ impl CatalogStore {
             path: dir.join(COPY_FILE),
             view: watch::Sender::default(),
             ended: Mutex::default(),
-            saved_epoch: Mutex::default(),
+            saved_epoch: AtomicU64::default(),
+            saving: Mutex::default(),
             is_migrating,
             outdated_version: Mutex::default(),
         }
@@ -76,7 +80,7 @@ impl CatalogStore {
 
     /// The epoch of the copy on disk.
     pub(crate) fn saved_epoch(&self) -> u64 {
-        *self.saved_epoch.lock()
+        self.saved_epoch.load(Ordering::Acquire)
     }
 
     /// Returns a hook that reloads the catalog whenever the meta range's keys change.
@@ -159,7 +163,7 @@ impl CatalogStore {
     pub(crate) fn load_copy(&self) -> Result<(), StartError> {
         if let Some(copy) = read_copy(&*self.disk, &self.path)? {
             // This is only a copy. The meta range is authoritative.
-            *self.saved_epoch.lock() = copy.epoch;
+            self.saved_epoch.store(copy.epoch, Ordering::Release);
             self.adopt(copy);
         }
         Ok(())
@@ -175,15 +179,15 @@ impl CatalogStore {
     }
 
     async fn save_copy(self: &Arc<Self>, view: &Arc<CatalogView>) -> io::Result<()> {
-        if *self.saved_epoch.lock() >= view.epoch() {
+        if self.saved_epoch() >= view.epoch() {
             return Ok(());
         }
         let (store, view) = (self.clone(), view.clone());
         let write = move || {
-            let mut saved = store.saved_epoch.lock();
-            if *saved < view.epoch() {
+            let _saving = store.saving.lock();
+            if store.saved_epoch() < view.epoch() {
                 checksummed_file::write(&*store.disk, &store.path, view.wire())?;
-                *saved = view.epoch();
+                store.saved_epoch.store(view.epoch(), Ordering::Release);
             }
             Ok(())
         };

@@ -54,6 +54,25 @@ impl Peers {
         }
     }
 
+    /// See [`crate::RaftNode::nodes_without_catalog`].
+    pub(crate) async fn nodes_without_catalog(&self, epoch: u64, deadline: Instant) -> Vec<NodeId> {
+        loop {
+            let catalog = self.catalog.current();
+            let mut nodes = self.ids();
+            nodes.retain(|node| {
+                let is_scaled_down = catalog.is_drained(*node) && !self.is_connected_to(*node);
+                !is_scaled_down
+                    && self.state(*node).is_none_or(|peer| peer.saved_catalog_epoch < epoch)
+            });
+            nodes.extend((self.catalog.saved_epoch() < epoch).then_some(self.node));
+            if nodes.is_empty() || Instant::now() + POLL_INTERVAL >= deadline {
+                nodes.sort_unstable();
+                return nodes;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     pub(crate) fn send_catalog(&self, to: NodeId, request: &wire::CatalogRequest) {
         let catalog = self.catalog.current();
         if catalog.epoch() > request.epoch {

@@ -21,6 +21,8 @@ pub(crate) struct PeerState {
     /// The highest cluster version that the peer's binary supports.
     pub(crate) version: ClusterVersion,
     pub(crate) catalog_epoch: u64,
+    /// The epoch of the catalog on the peer's disk.
+    pub(crate) saved_catalog_epoch: u64,
     /// When the peer last reported a catalog no newer than this node's.
     pub(crate) catalog_current_at: Option<Instant>,
     /// The peer's disk.
@@ -133,6 +135,7 @@ impl Peers {
             is_verified: self.is_verified(from),
             version: ClusterVersion(heartbeat.version),
             catalog_epoch: heartbeat.catalog_epoch,
+            saved_catalog_epoch: heartbeat.catalog_epoch.saturating_sub(heartbeat.unsaved_epochs),
             disk: heartbeat.disk.unwrap_or_default(),
             member: heartbeat.member,
             leader_count: heartbeat.leads,

@@ -4,6 +4,7 @@
 mod changes;
 pub(crate) mod grants;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use quorate_cluster::access::change::{Change, with_access};
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_gateway::access::Principal;
 use quorate_gateway::access::service::{ADMIN, describe_change};
+use quorate_gateway::catalog_changes::await_all_nodes;
 use quorate_proto::etcd::etcdserverpb::auth_server::Auth;
 use quorate_proto::etcd::etcdserverpb::{self as pb, permission::Type};
 use quorate_proto::internal::{Catalog, CatalogAccess, CatalogUser, EtcdLook};
@@ -114,19 +116,30 @@ impl AuthCall<'_> {
         };
         // The etcd error from the last attempt to update the catalog, if any.
         let refusal = Mutex::new(None);
+        // In etcd, a grant can also replace a wider one.
+        let takes_access_away = AtomicBool::new(first.takes_access_away());
         let change = |base: &Catalog| {
             let translated =
                 with_etcd_semantics(access_of(base), &first, self.store.scheme == "https");
             *refusal.lock() = translated.as_ref().err().cloned();
             let translated =
                 translated.map_err(|status| CatalogError::Refused(status.message().to_owned()))?;
+            takes_access_away.fetch_or(translated.takes_access_away(), Ordering::Relaxed);
             with_access(
                 base,
                 &Change::Batch([translated].into_iter().chain(follow_up.clone()).collect()),
             )
         };
         match gateway.boxed().change_and_propagate(self.deadline, &change).await {
-            Ok(()) => Ok(self.header().await),
+            Ok(epoch) => {
+                if takes_access_away.load(Ordering::Relaxed) {
+                    let confirmed = await_all_nodes(gateway.node(), epoch, self.deadline).await;
+                    // Clients retry some other codes, and would then fail because the change is already made.
+                    confirmed
+                        .map_err(|why| Status::failed_precondition(format!("etcdserver: {why}")))?;
+                }
+                Ok(self.header().await)
+            }
             Err(UpdateError::TimedOut) => Err(errors::timed_out()),
             Err(UpdateError::Refused(why)) => {
                 let fallback = || Status::failed_precondition(format!("etcdserver: {why}"));

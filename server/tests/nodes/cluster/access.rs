@@ -123,7 +123,7 @@ impl AuthCluster {
 
     pub async fn change(&self, change: Change) {
         let change = Some(change);
-        let request = with_token(&self.root, v1::ChangeAccessRequest { change });
+        let request = with_token(&self.root, v1::ChangeAccessRequest { change, no_wait: false });
         let mut access = AccessClient::new(self.channel().await);
         access.change_access(request).await.unwrap();
     }

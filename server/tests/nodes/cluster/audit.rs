@@ -47,7 +47,10 @@ fn cancelled_changes_are_audited() {
         let requests = async {
             tokio::join!(
                 kv.put(with_token(&guarded.root, put)),
-                access.change_access(with_token(&guarded.root, v1::ChangeAccessRequest { change })),
+                access.change_access(with_token(
+                    &guarded.root,
+                    v1::ChangeAccessRequest { change, no_wait: false }
+                )),
                 fetch(guarded.etcd, "POST /v3/kv/put", &headers, r#"{"key":"YQ=="}"#),
             )
         };
@@ -87,7 +90,7 @@ fn streams_and_pages_are_audited() {
 
         // A user who removes itself is still named, and so is the stream that this ends.
         let change = Some(Change::RemoveUser("leaving".to_owned()));
-        let request = with_token(&leaving, v1::ChangeAccessRequest { change });
+        let request = with_token(&leaving, v1::ChangeAccessRequest { change, no_wait: false });
         AccessClient::new(guarded.channel().await).change_access(request).await.unwrap();
         expect_line(
             &log,

@@ -506,6 +506,7 @@ fn colocated_keys_are_never_split_apart() {
                 options: None,
                 split: "auto".to_owned(),
                 together: Some("/".to_owned()),
+                ..v1::AlterKeyspaceRequest::default()
             };
             world.gateways[0].admin().alter_keyspace(request, deadline()).await
         };
