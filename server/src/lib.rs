@@ -35,6 +35,7 @@ mod page_rules;
 mod rollouts;
 pub mod secret_keys;
 mod secret_rewrite;
+pub mod secret_sweep;
 pub mod server;
 mod start;
 mod stop_signals;

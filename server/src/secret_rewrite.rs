@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use prost::Message;
-use quorate_cluster::catalog::KeyspaceView;
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_gateway::keyring::settings::needed_keys;
 use quorate_gateway::request::key::keyspace;
 use quorate_gateway::request::secret_marks::is_secret;
@@ -72,21 +72,60 @@ pub(crate) async fn rewrite_page(
     Ok(response)
 }
 
+/// Encrypts the newest version of each key of a page, if it is plain although the key is secret. Returns the
+/// reason if a value remains plain.
+pub(crate) async fn encrypt_plain_values(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    mut page: v1::SavedPage,
+    deadline: Instant,
+) -> Option<String> {
+    // Recent changes are in the order of their revisions.
+    page.rows.sort_by(|one, other| one.key.cmp(&other.key));
+    let position = page.next.unwrap_or_default().position;
+    let rewriter = Rewriter { gateway, keyspace, deadline };
+    let mut rows =
+        rewriter.outdated(&page.rows, &v1::RewriteCursor { position, ..Default::default() });
+    rows.retain(|row| {
+        is_secret(&keyspace.options, &row.key)
+            && row.values.iter().any(|value| key_id(&value.payload).is_none())
+    });
+    let mut problem = None;
+    for rows in rows.chunks(WRITES_IN_FLIGHT_MAX) {
+        for outcome in join_all(rows.iter().map(|row| rewriter.rewrite(row))).await {
+            match outcome {
+                Ok(Outcome::Rewritten | Outcome::UnreadableHistory) => {}
+                Ok(Outcome::Skipped(reason)) => problem = Some(reason),
+                Err(error) => return Some(error.to_string()),
+            }
+        }
+    }
+    problem
+}
+
 /// The first encoded keys from `position` on that have the prefix and lie in one range.
 fn next_interval(keyspace: &KeyspaceView, prefix: &[u8], position: &[u8]) -> Option<KeyInterval> {
     if keyspace.options.mode == Mode::Eventual {
         return None;
     }
     let from = key_at(keyspace.id, position);
-    let is_hashed = keyspace.options.partitioning != Partitioning::Ordered;
     let intervals = keyspace.ranges.iter().map(|range| {
-        let bucket = u16::try_from(range.bucket).ok().filter(|_| is_hashed);
-        let mut keys = user_interval(keyspace.id, bucket, prefix, &prefix_end(prefix))
-            .intersect(&range.interval);
+        let mut keys = prefix_in_range(keyspace, range, prefix);
         keys.start = keys.start.max(from.clone());
         keys
     });
     intervals.filter(|keys| keys.start < keys.end).min_by_key(|keys| keys.start.clone())
+}
+
+/// The encoded keys of a range that have a prefix.
+pub(crate) fn prefix_in_range(
+    keyspace: &KeyspaceView,
+    range: &RangeView,
+    prefix: &[u8],
+) -> KeyInterval {
+    let is_hashed = keyspace.options.partitioning != Partitioning::Ordered;
+    let bucket = u16::try_from(range.bucket).ok().filter(|_| is_hashed);
+    user_interval(keyspace.id, bucket, prefix, &prefix_end(prefix)).intersect(&range.interval)
 }
 
 impl Rewriter<'_> {
@@ -170,12 +209,9 @@ impl Rewriter<'_> {
     async fn rewrite(&self, row: &v1::SavedRow) -> Result<Outcome, GatewayError> {
         let Rewriter { gateway, keyspace, deadline } = *self;
         let skipped = |problem: &str| Ok(Outcome::Skipped(problem.to_owned()));
-        // Only the eventual store and contexts refer to the identity of a value.
+        // The eventual store and contexts refer to the identity of a value, and so does a lease among siblings.
         let keeps_identity =
-            keyspace.options.mode == Mode::Mixed && !keyspace.options.conflict.is_typed();
-        if row.values.len() > 1 && row.lease != 0 && !keeps_identity {
-            return skipped("it has both a lease and siblings; write the value that should remain");
-        }
+            keyspace.options.mode == Mode::Mixed || row.values.len() > 1 && row.lease != 0;
         let (keyring, mut values) = (gateway.keyring(), row.values.clone());
         for value in values.iter_mut().filter(|it| key_id(&it.payload).is_some()) {
             value.payload = match keyring.open(&row.key, &value.payload, Code::Unavailable) {

@@ -596,6 +596,7 @@ async fn start(
         crate::secret_keys::watch_file(gateway.clone(), file.clone());
     }
     tokio::spawn(crate::secret_keys::maintain(gateway.downgrade()));
+    tokio::spawn(crate::secret_sweep::run(gateway.downgrade()));
     if let Some(source) = &options.jwt {
         jwt_keys::watch_file(gateway.clone(), source.clone());
     }

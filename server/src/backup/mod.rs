@@ -6,6 +6,7 @@
 mod replica;
 mod restore;
 pub(crate) mod save;
+mod superseded_secrets;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::history_retention::with_history_retained;
@@ -18,6 +19,7 @@ use tonic::{Request, Response, Status};
 pub(crate) use self::replica::{backup_locally, backup_on_any_replica};
 use crate::backup::restore::{begin_restore, end_restore, load_rows, restore_users};
 use crate::backup::save::{read_rows, settle_range, survey};
+use crate::backup::superseded_secrets::encrypt_superseded;
 use crate::deadline::deadline_of;
 
 /// One node's implementation of the `Backup` service. The auth middleware has already checked permissions.
@@ -69,7 +71,11 @@ impl Backup for BackupService {
         request: Request<v1::ReadRowsRequest>,
     ) -> Result<Response<v1::SavedPage>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(read_rows(&self.0, request.into_inner(), deadline).await?))
+        let (request, catalog) = (request.into_inner(), self.0.node().catalog());
+        let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
+        let mut page = read_rows(&self.0, request, deadline).await?;
+        encrypt_superseded(&self.0, keyspace, &mut page, deadline).await?;
+        Ok(Response::new(page))
     }
 
     async fn begin_restore(

@@ -73,6 +73,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "backup",
             "links",
             "secret_rewrite",
+            "secret_sweep",
             "admin",
             "grpc",
             "rollouts",
