@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use quorate_cluster::access::Permission::{self, Write};
+use quorate_cluster::access::advice::grant_advice;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::{AccessError, Requirement, User};
 use quorate_cluster::catalog::KeyspaceView;
@@ -89,10 +90,11 @@ impl Authorizer {
             user: self.user_name(principal).unwrap_or_default(),
             keyspace: lease.keyspace.to_owned(),
             resource: format!(
-                "lease {} in keyspace `{}`, which belongs to another user (use a lease of your own)",
+                "lease {} in keyspace `{}`, which belongs to another user",
                 LeaseId(lease.id),
                 lease.keyspace
             ),
+            advice: "use a lease of your own".into(),
             permission: Write,
         }))
     }
@@ -128,10 +130,12 @@ impl Authorizer {
             }) => {
                 let id = LeaseId(id);
                 let what = format!("all keys attached to lease {id} in keyspace `{keyspace}`");
+                let advice = grant_advice(&Requirement::Any(keyspace.as_str().into(), permission));
                 GatewayError::Access(AccessError::PermissionDenied {
                     user,
                     keyspace,
                     resource: what,
+                    advice: advice.into(),
                     permission,
                 })
             }

@@ -477,6 +477,7 @@ fn check_owner(
         user: String::new(),
         keyspace: keyspace.name.clone(),
         resource: format!("lease {id}"),
+        advice: "use a lease of your own".into(),
         permission: Permission::Write,
     }))
 }

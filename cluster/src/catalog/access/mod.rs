@@ -7,6 +7,7 @@
 //! No I/O. The gateway defines and checks the permissions that each call needs. Password hashing,
 //! which is slow, is not done here either.
 
+pub mod advice;
 pub mod change;
 pub mod keys;
 pub mod secret;
@@ -76,7 +77,11 @@ fn name_as_argument(name: &str) -> String {
     if is_plain_name(name) {
         return name.to_owned();
     }
-    format!("-- '{}'", name.replace('\'', r"'\''"))
+    format!("-- {}", shell_quoted(name))
+}
+
+fn shell_quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Whether a character is a control character, or invisibly changes how a name is displayed.

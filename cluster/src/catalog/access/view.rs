@@ -10,6 +10,7 @@ use quorate_types::config_keys::config_folders;
 use quorate_types::{Author, Timestamp};
 use thiserror::Error;
 
+use super::advice::grant_advice;
 use super::keys::Keys;
 use super::secret::{self, ParsedSecret};
 use super::{ALL_KEYSPACES, Permission, ROLE_ROOT, name_as_argument, validate_user_name};
@@ -56,11 +57,7 @@ pub enum AccessError {
         user: String,
     },
     /// No grant allows the request.
-    #[error(
-        "user `{user}` has no {permission} permission for {resource}; grant it to a role with `quorate role \
-         grant ROLE {} {permission}`",
-        if keyspace == ALL_KEYSPACES { "--all-keyspaces".to_owned() } else { format!("--keyspace {keyspace}") }
-    )]
+    #[error("user `{user}` has no {permission} permission for {resource}; {advice}")]
     PermissionDenied {
         /// The caller's user name.
         user: String,
@@ -68,6 +65,8 @@ pub enum AccessError {
         keyspace: String,
         /// A description of the keys and keyspace.
         resource: String,
+        /// How to get access, such as the narrowest grant that allows the request.
+        advice: Box<str>,
         /// The missing permission.
         permission: Permission,
     },
@@ -235,6 +234,7 @@ impl User {
             user: self.name.clone(),
             keyspace: keyspace.to_owned(),
             resource,
+            advice: grant_advice(requirement).into(),
             permission,
         })
     }
