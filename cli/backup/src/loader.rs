@@ -98,6 +98,14 @@ pub(crate) async fn check_target_empty(
     begin(admin, keyspace, &[], 0, true).await.map(drop)
 }
 
+/// The error for data that would lose its access control. `source` states that it had it.
+pub(crate) fn refuse_open_target(source: &str) -> BackupError {
+    BackupError::refused(
+        format!("{source}, and this cluster gives every client full access"),
+        "add users and run `quorate auth enable` first, or add --without-access-control to open the data to every client",
+    )
+}
+
 /// Adds a catalog's users and roles, and returns the number of new users.
 pub(crate) async fn add_users(
     admin: &Admin,

@@ -16,5 +16,5 @@ pub use cluster::{Console, DevOptions, run};
 pub use cluster_dir::is_running;
 pub use error::DevError;
 pub use processes::{Action, PROCESSES_FILE, ProcessFault, Processes};
-pub use secure::DEV_USER;
+pub use secure::{DEV_USER, certificates, tls_options};
 pub use topology::{DEV_NODES_MAX, NodePlan, Topology};

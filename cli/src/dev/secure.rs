@@ -31,7 +31,7 @@ const CERTIFICATE_MODE: u32 = 0o644;
 /// # Errors
 ///
 /// [`DevError::File`], [`DevError::Certificates`].
-pub(super) fn certificates(dir: &Path, wanted: bool) -> Result<Option<PathBuf>, DevError> {
+pub fn certificates(dir: &Path, wanted: bool) -> Result<Option<PathBuf>, DevError> {
     let dir = dir.join(DIR);
     // Once access control is enabled, the cluster is unusable without certificates.
     if !wanted && !dir.exists() {
@@ -94,7 +94,7 @@ fn write(
 }
 
 /// The TLS options of the initial user.
-pub(super) fn tls_options(certs_dir: &Path) -> TlsOptions {
+pub fn tls_options(certs_dir: &Path) -> TlsOptions {
     TlsOptions { certs_dir: certs_dir.to_owned(), user: Some(DEV_USER.to_owned()) }
 }
 

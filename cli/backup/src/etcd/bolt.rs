@@ -102,17 +102,22 @@ impl Bolt {
 
     /// The rows of a bucket.
     pub(super) fn bucket(&self, name: &str) -> io::Result<Rows<'_>> {
+        self.optional_bucket(name)?.ok_or_else(|| invalid(&format!("bucket `{name}` is missing")))
+    }
+
+    /// The rows of a bucket, if it exists.
+    pub(super) fn optional_bucket(&self, name: &str) -> io::Result<Option<Rows<'_>>> {
         let mut buckets = self.rows(self.page(self.root)?);
         while let Some((key, value)) = buckets.next()? {
             if key == name {
-                return Ok(self.rows(match number(&value, 0, 8)? {
+                return Ok(Some(self.rows(match number(&value, 0, 8)? {
                     // A small bucket is stored inline, after its header.
                     0 => value.slice(HEADER_BYTES.min(value.len())..),
                     root => self.page(root)?,
-                }));
+                })));
             }
         }
-        Err(invalid(&format!("bucket `{name}` is missing")))
+        Ok(None)
     }
 }
 

@@ -18,7 +18,7 @@ use quorate_proto::etcd::mvccpb::event::EventType;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
-use super::{ImportSummary, begin, finish, to_saved_row};
+use super::{ImportSummary, ImportTarget, begin, finish, to_saved_row};
 use crate::loader::Loader;
 use crate::{BackupError, Observer};
 
@@ -82,6 +82,10 @@ fn is_member_failure(status: &Status) -> bool {
             | Code::Unknown
             | Code::Internal
     )
+}
+
+fn is_auth_disabled(status: &Status) -> bool {
+    status.message().contains("authentication is not enabled")
 }
 
 /// Whether etcd rejected a call because it carried no identity.
@@ -205,8 +209,24 @@ impl Source {
                 *self.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
                 Ok(())
             }
-            Err(status) if status.message().contains("authentication is not enabled") => Ok(()),
+            Err(status) if is_auth_disabled(&status) => Ok(()),
             Err(status) => Err(status),
+        }
+    }
+
+    /// Whether authentication is enabled. Call it after [`Source::authenticate`].
+    async fn has_authentication(&self) -> Result<bool, Status> {
+        if self.login.is_some() {
+            return Ok(self.token.lock().unwrap_or_else(PoisonError::into_inner).is_some());
+        }
+        // The caller may have a certificate. etcd 3.4 has no `AuthStatus`, but its refusal of a login differs.
+        let mut client = AuthClient::with_origin(self.clone(), self.origin());
+        match client.authenticate(etcd::AuthenticateRequest::default()).await {
+            Err(status) if is_auth_disabled(&status) || status.code() == Code::Unimplemented => {
+                Ok(false)
+            }
+            Err(status) if is_member_failure(&status) => Err(status),
+            Ok(_) | Err(_) => Ok(true),
         }
     }
 
@@ -385,13 +405,14 @@ impl Changes<'_> {
 pub async fn import_live(
     admin: &Admin,
     source: &Source,
-    keyspace: &str,
+    target: ImportTarget<'_>,
     (cutover, idle_timeout): (impl Future<Output = ()>, Duration),
     observer: &dyn Observer,
 ) -> Result<ImportSummary, BackupError> {
     source.with_retries(|| source.authenticate()).await?;
     let revision = source.revision().await?;
-    let mut loader = begin(admin, keyspace, observer).await?;
+    let has_authentication = source.with_retries(|| source.has_authentication()).await?;
+    let mut loader = begin(admin, target, has_authentication, observer).await?;
     let mut next = Some(ALL_KEYS);
     while let Some(key) = next {
         let page = source

@@ -16,7 +16,7 @@ use quorate_types::{Api, KeyspaceOptions, Mode};
 pub use self::live::{Login, Source, import_live};
 pub use self::snapshot::{import_snapshot, is_snapshot};
 use crate::cluster::{keyspace_options, survey};
-use crate::loader::{Loader, cap_replication};
+use crate::loader::{Loader, cap_replication, refuse_open_target};
 use crate::{BackupError, Observer};
 
 /// The result of an import.
@@ -28,19 +28,30 @@ pub struct ImportSummary {
     pub leases: usize,
 }
 
+/// Where an import puts the keys.
+#[derive(Clone, Copy, Debug)]
+pub struct ImportTarget<'a> {
+    /// The name of a new or empty keyspace.
+    pub keyspace: &'a str,
+    /// Whether the keys of an etcd with authentication may enter a cluster without access control.
+    pub without_access_control: bool,
+}
+
 /// Creates the target keyspace. If an empty keyspace with that name exists, its options are kept.
 async fn begin<'a>(
     admin: &'a Admin,
-    name: &str,
+    target: ImportTarget<'_>,
+    has_authentication: bool,
     observer: &'a dyn Observer,
 ) -> Result<Loader<'a>, BackupError> {
     let cluster = survey(admin).await?;
-    let existing = cluster
-        .catalog
-        .unwrap_or_default()
-        .keyspaces
-        .into_iter()
-        .find(|keyspace| keyspace.name == name);
+    let (name, catalog) = (target.keyspace, cluster.catalog.unwrap_or_default());
+    if has_authentication && !catalog.checks_rights && !target.without_access_control {
+        return Err(refuse_open_target(
+            "etcd has authentication enabled, its users are not imported",
+        ));
+    }
+    let existing = catalog.keyspaces.into_iter().find(|keyspace| keyspace.name == name);
     let options =
         KeyspaceOptions { api: Api::Etcd, mode: Mode::Strong, ..KeyspaceOptions::default() };
     let mut keyspace = existing.unwrap_or(SavedKeyspace {

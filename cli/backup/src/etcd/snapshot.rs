@@ -11,7 +11,7 @@ use quorate_proto::etcd::mvccpb::KeyValue;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::bolt::Bolt;
-use super::{ImportSummary, begin, finish, to_saved_row};
+use super::{ImportSummary, ImportTarget, begin, finish, to_saved_row};
 use crate::{BackupError, Observer};
 
 /// Length of a revision key: main revision, `_`, and sub-revision. A tombstone's key has one more
@@ -76,6 +76,16 @@ fn read_revision_and_leases(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
     Ok((revision, leases))
 }
 
+fn has_authentication(bolt: &Bolt) -> io::Result<bool> {
+    let Some(mut rows) = bolt.optional_bucket("auth")? else { return Ok(false) };
+    while let Some((name, value)) = rows.next()? {
+        if name == "authEnabled" {
+            return Ok(value[..] == [1]);
+        }
+    }
+    Ok(false)
+}
+
 /// Opens a snapshot and verifies its checksum, if it has one.
 fn open(path: &Path, allow_no_checksum: bool) -> Result<Bolt, BackupError> {
     let name = path.display();
@@ -112,14 +122,15 @@ pub async fn import_snapshot(
     admin: &Admin,
     path: &Path,
     allow_no_checksum: bool,
-    keyspace: &str,
+    target: ImportTarget<'_>,
     observer: &dyn Observer,
 ) -> Result<ImportSummary, BackupError> {
     let corrupt = |error: io::Error| BackupError::corrupt(path.display(), error);
     let bolt = open(path, allow_no_checksum)?;
     let (mut revision, leases) = read_revision_and_leases(&bolt).map_err(corrupt)?;
     let mut rows = bolt.bucket("key").map_err(corrupt)?;
-    let mut loader = begin(admin, keyspace, observer).await?;
+    let has_authentication = has_authentication(&bolt).map_err(corrupt)?;
+    let mut loader = begin(admin, target, has_authentication, observer).await?;
     while let Some((name, value)) = rows.next().map_err(corrupt)? {
         let record = KeyValue::decode(value).map_err(|error| corrupt(error.into()))?;
         let mod_revision = parse_revision(&name).map_err(corrupt)?;

@@ -1,5 +1,6 @@
 //! Point-in-time restore of keyspaces. All data is read and verified before anything is written.
 
+mod access;
 pub(crate) mod restore_point;
 mod selection;
 
@@ -35,6 +36,10 @@ pub struct RestoreOptions {
     pub counts_keys: bool,
     /// Whether to restore keyspaces that differ from the digests taken at their source.
     pub ignores_digests: bool,
+    /// Whether data that had access control may enter a cluster without it, which then stays open.
+    pub without_access_control: bool,
+    /// Whether to restore users, credentials and permissions that were revoked after the restore point.
+    pub with_revoked: bool,
 }
 
 /// The current state of the keyspace that a restore targets.
@@ -90,6 +95,8 @@ pub struct Plan<'a> {
     pub id: String,
     /// The keyspaces to restore.
     pub keyspaces: Vec<KeyspacePlan>,
+    /// Whether the restore enables access control, because the source had it.
+    pub enables_access_control: bool,
     point: RestorePoint<'a>,
     /// See [`required_revision`].
     required_revision: u64,
@@ -121,12 +128,16 @@ impl<'a> Plan<'a> {
         let candidates = archive.candidates(id, at);
         let (backup, notes) = selection::select(candidates.await?, &names)?;
         notes.iter().for_each(|note| observer.on_message(note));
-        let point =
+        let mut point =
             RestorePoint::find(archive, &backup, at.unwrap_or(Timestamp(backup.last.through)))
                 .await?;
         let cluster = survey(admin).await?;
         let required_revision = required_revision(&cluster, point.at.0, backup.last.lead, observer);
-        let existing_keyspaces = cluster.catalog.unwrap_or_default().keyspaces;
+        let target = cluster.catalog.unwrap_or_default();
+        let enables_access_control =
+            access::plan(&mut point.catalog, (archive, &backup), &target, options, observer)
+                .await?;
+        let existing_keyspaces = target.keyspaces;
         let mut keyspaces = Vec::new();
         for (saved, name) in chosen(&point.catalog.keyspaces, options)? {
             let origin = format!(
@@ -197,7 +208,14 @@ impl<'a> Plan<'a> {
                 planned.secret_keys.report_missing(admin, &planned.keyspace.name, observer);
             planned.missing_secret_keys = missing.await;
         }
-        Ok(Plan { id: backup.id, keyspaces, point, required_revision, options })
+        Ok(Plan {
+            id: backup.id,
+            keyspaces,
+            enables_access_control,
+            point,
+            required_revision,
+            options,
+        })
     }
 
     /// The restore point.
@@ -211,6 +229,10 @@ impl<'a> Plan<'a> {
     /// After a failure, incomplete keyspaces stay closed to clients until the restore is run again.
     pub async fn run(&self, admin: &Admin, observer: &dyn Observer) -> Result<u32, BackupError> {
         let catalog = &self.point.catalog;
+        let users = add_users(admin, catalog, false).await?;
+        if self.enables_access_control {
+            access::enable(admin).await?;
+        }
         let mut loaders = Vec::new();
         for planned in self.keyspaces.iter().filter(|planned| planned.target != TargetState::Done) {
             loaders.push((
@@ -237,11 +259,6 @@ impl<'a> Plan<'a> {
             Ok(())
         };
         self.point.replay(&incarnations, &self.options.prefix, load).await?;
-        let users = if self.options.keyspaces.is_empty() {
-            add_users(admin, catalog, false).await?
-        } else {
-            0
-        };
         let cluster =
             with_retries("query the cluster", || admin.survey(Default::default())).await?;
         for (planned, mut loader) in loaders {
@@ -250,12 +267,6 @@ impl<'a> Plan<'a> {
         }
         for planned in &self.keyspaces {
             await_indexes(admin, &planned.keyspace, observer).await?;
-        }
-        let target = cluster.catalog.unwrap_or_default();
-        if catalog.checks_rights && !target.checks_rights {
-            observer.on_message(
-                "access control was on in the source cluster but is off in this one: run `quorate auth enable`",
-            );
         }
         Ok(users)
     }

@@ -158,7 +158,10 @@ impl SaveArgs {
 
 A restore never writes to a keyspace that contains keys: restore under another name, or drop the
 existing keyspace. Client requests are rejected until the restore is complete. Session tokens,
-causal contexts and watches from before the restore remain invalid.")]
+causal contexts and watches from before the restore remain invalid.
+
+If the source had access control, the restore adds its users and enables it first, so run it as one
+of the source's administrators.")]
 #[command(arg = keyspaces_argument())]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
@@ -177,6 +180,12 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore keyspaces even if they differ from the digests taken at the source
     #[arg(long)]
     ignore_digests: bool,
+    /// Leave this cluster open to every client, even if the source had access control
+    #[arg(long)]
+    without_access_control: bool,
+    /// Also restore the users, passwords, tokens and permissions that were revoked after the restore point
+    #[arg(long)]
+    with_revoked: bool,
     /// Run all checks and show what would be restored, without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -196,6 +205,8 @@ impl RestoreArgs {
             prefix: self.prefix.as_deref().map(input::argument).unwrap_or_default(),
             counts_keys: self.dry_run,
             ignores_digests: self.ignore_digests,
+            without_access_control: self.without_access_control,
+            with_revoked: self.with_revoked,
         })
     }
 }

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::etcd::{ImportSummary, Login, Source, import_live, import_snapshot};
+use quorate_backup::etcd::{
+    ImportSummary, ImportTarget, Login, Source, import_live, import_snapshot,
+};
 use quorate_backup::{BackupError, Observer};
 use quorate_client::Admin;
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
@@ -50,6 +52,9 @@ pub(in crate::cli) struct EtcdArgs {
     /// Accept an etcd snapshot without a checksum, such as `member/snap/db` of a stopped member
     #[arg(long, conflicts_with = "from_etcd")]
     skip_hash_check: bool,
+    /// Import from an etcd with authentication even if this cluster is open to every client
+    #[arg(long)]
+    without_access_control: bool,
 }
 
 impl EtcdArgs {
@@ -91,7 +96,7 @@ async fn import_file(
     admin: &Admin,
     input: &Input,
     allow_no_checksum: bool,
-    keyspace: &str,
+    target: ImportTarget<'_>,
     meter: &ProgressMeter,
 ) -> Result<ImportSummary, CliError> {
     let (mut path, mut copy) = (input.path(), None);
@@ -104,7 +109,7 @@ async fn import_file(
         copy.rewind().map_err(failed)?;
         path = format!("/dev/fd/{}", copy.as_raw_fd()).into();
     }
-    let imported = import_snapshot(admin, &path, allow_no_checksum, keyspace, meter);
+    let imported = import_snapshot(admin, &path, allow_no_checksum, target, meter);
     imported.await.map_err(|mut error| {
         if let BackupError::Corrupt { name: text, .. }
         | BackupError::Refused { problem: text, .. } = &mut error
@@ -127,14 +132,15 @@ pub(in crate::cli) async fn run(
         KEYSPACE_DEFAULT => "etcd",
         named => named,
     };
+    let target = ImportTarget { keyspace, without_access_control: args.without_access_control };
     let (admin, meter) = (client.admin(), ProgressMeter::show("importing", None));
     let ImportSummary { revision, leases } = match snapshot {
-        Some(input) => import_file(&admin, &input, args.skip_hash_check, keyspace, &meter).await?,
+        Some(input) => import_file(&admin, &input, args.skip_hash_check, target, &meter).await?,
         None => {
             let source = args.source()?;
             let switch =
                 (wait_for_switch_signal(&meter), args.switch_after.unwrap_or(Duration::MAX));
-            import_live(&admin, &source, keyspace, switch, &meter).await?
+            import_live(&admin, &source, target, switch, &meter).await?
         }
     };
     drop(meter);

@@ -159,8 +159,12 @@ pub(super) fn restored(
             .filter(|users| *users > 0)
             .map(|users| format!("{users} user(s) with their roles and access tokens")),
     );
+    if plan.enables_access_control {
+        let state = if users.is_some() { "is now" } else { "would be" };
+        lines.push(format!("access control {state} enabled, as in the source"));
+    }
     output.text_or_json(
         lines.join("\n"),
-        &json!({"id": plan.id, "revision": plan.at(), "keyspaces": keyspaces, "users": users}),
+        &json!({"id": plan.id, "revision": plan.at(), "keyspaces": keyspaces, "users": users, "enables_access_control": plan.enables_access_control}),
     )
 }

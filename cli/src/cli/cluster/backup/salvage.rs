@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::salvage::{RangeLoss, Salvage};
-use quorate_client::{Admin, Client, ClientOptions};
+use quorate_client::connection::Connection;
+use quorate_client::{Admin, ClientOptions};
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_types::Timestamp;
 use serde_json::{Value, json};
@@ -19,7 +20,7 @@ use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
 use crate::cli::signal::stop_signals;
-use crate::dev::{DEV_NODES_MAX, Topology};
+use crate::dev::{DEV_NODES_MAX, Topology, certificates, tls_options};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,6 +81,8 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
         args.nodes.unwrap_or(u16::try_from(old_node_count).unwrap_or(u16::MAX).min(DEV_NODES_MAX));
     let mut topology = Topology::plan(nodes, 0, 0, &[], work.path())?;
     topology.nodes.iter_mut().for_each(|node| node.etcd = None);
+    // Access control is enabled last. Until then, temporary certificates keep other local users out.
+    topology.certs_dir = certificates(work.path(), true)?;
     let mut signals = stop_signals()?;
     let children = start(&topology, &cluster, work.path()).map_err(write_error)?;
     let filled = tokio::select! {
@@ -122,11 +125,12 @@ fn start(topology: &Topology, cluster: &str, work: &Path) -> std::io::Result<Vec
 }
 
 async fn wait_until_ready(topology: &Topology, work: &Path) -> Result<Admin, CliError> {
-    let admin = Client::connect(ClientOptions {
-        endpoints: topology.endpoints(),
-        ..ClientOptions::default()
-    })?
-    .admin();
+    let connection = Connection {
+        options: ClientOptions { endpoints: topology.endpoints(), ..ClientOptions::default() },
+        tls: topology.certs_dir.as_deref().map(tls_options),
+        access_token: None,
+    };
+    let admin = connection.client()?.admin();
     let waiting = async {
         while admin.finish_upgrade().await.ok() != Some(CLUSTER_VERSION.0) {
             tokio::time::sleep(POLL_INTERVAL).await;
