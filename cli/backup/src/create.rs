@@ -88,6 +88,21 @@ impl BackupWriter<'_> {
         Ok(BackupResult { backup, previous })
     }
 
+    /// Checks that the caller may read the users, unless only some keyspaces are backed up.
+    ///
+    /// # Errors
+    /// [`BackupError::Refused`], or the cluster does not respond.
+    pub async fn check_includes_users(&self) -> Result<(), BackupError> {
+        let catalog = survey(&self.admin).await?.catalog.unwrap_or_default();
+        if self.keyspaces.is_empty() && catalog.users.is_none() {
+            return Err(BackupError::refused(
+                "the backup would lack the users and roles: only a cluster-wide admin may read them",
+                "run `quorate role grant ROLE --all-keyspaces admin`, or omit them with --allow-incomplete",
+            ));
+        }
+        Ok(())
+    }
+
     /// Appends a pass at the interval `every` until the future is dropped. After the first
     /// successful pass, it survives failures of the cluster and of the backup location.
     ///

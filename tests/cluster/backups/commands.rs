@@ -130,7 +130,7 @@ async fn restore_keeps_existing_data_and_redoes_interrupted_restore() {
         .unwrap();
     cluster.expect_stderr(5, "put k v --keyspace copy --timeout 1s", "is being restored").await;
     cluster
-        .expect_stderr(0, &format!("backup create {dir}-2"), "not included: keyspace copy")
+        .expect_stderr(6, &format!("backup create {dir}-2"), "not included: keyspace copy")
         .await;
     let restore = format!("backup restore {dir} --keyspace default=copy --prefix a/");
     let preview = cluster.expect(0, &format!("{restore} --dry-run")).await;

@@ -26,7 +26,7 @@ pub(in crate::cli) enum BackupCommand {
   quorate backup create s3://bucket/quorate --key-file backup.key --keyspace orders
 
 The cluster keeps serving clients during a backup. Run the command again to resume an interrupted
-backup.")]
+backup. If the backup lacks anything, it is kept, and the command exits with code 6.")]
     Create {
         #[command(flatten)]
         save: SaveArgs,
@@ -123,6 +123,10 @@ pub(in crate::cli) struct SaveArgs {
     /// Read rate limit in MiB per second, or 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     rate: u32,
+    /// Accept a backup that lacks the users, which only an administrator may read, or eventual writes that an
+    /// unreachable node may have, or a keyspace that is being restored
+    #[arg(long)]
+    pub(super) allow_incomplete: bool,
 }
 
 impl SaveArgs {

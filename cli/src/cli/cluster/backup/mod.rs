@@ -34,10 +34,20 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
                 .create()
                 .await?;
             print::saved(&saved, &archive, output)?;
+            if !saved.backup.last.left_out.is_empty() && !save.allow_incomplete {
+                return output.finish(Err(CliError::refused(
+                    Exit::Unknown,
+                    "the backup was saved, but is incomplete",
+                    "remove the cause and run the command again, or accept this with --allow-incomplete",
+                )));
+            }
         }
         BackupCommand::Follow { save, every, full_every } => {
             let (archive, meter) = (save.place.open(true)?, ProgressMeter::show("saving", None));
             let saver = save.saver(admin, &archive, full_every, &meter)?;
+            if !save.allow_incomplete {
+                saver.check_includes_users().await?;
+            }
             let mut signals = stop_signals()?;
             tokio::select! {
                 result = saver.follow(every) => match result? {},
