@@ -91,7 +91,6 @@ def lose_and_restore(nodes, fleet):
     nodes.start()
     fleet.await_replacements(ALL_KINDS)
     nodes.run("backup restore", backup, keyspace=None)
-    nodes.run("auth enable")
 
 
 @pytest.mark.drill

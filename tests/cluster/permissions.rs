@@ -206,7 +206,9 @@ async fn restore_preserves_authors_and_permissions() {
     ada.expect_failure(&format!("backup create {backups}"), "grant ROLE --all-keyspaces read")
         .await;
     dev.expect(0, "role grant app --all-keyspaces read").await;
-    ada.expect_stderr(0, &format!("backup create {backups}-ada"), "not included: users").await;
+    ada.expect_stderr(6, &format!("backup create {backups}-ada"), "not included: users").await;
+    ada.expect(0, &format!("backup create {backups}-ada --allow-incomplete")).await;
+    ada.expect_stderr(2, &format!("backup follow {backups}-ada"), "--allow-incomplete").await;
     dev.expect(0, &format!("backup create {backups}")).await;
     let history = ada.expect(0, "history k --authors").await.text();
     assert_eq!(history.matches("ada").count(), 2, "{history}");
@@ -222,4 +224,77 @@ async fn restore_preserves_authors_and_permissions() {
     dev.with_token(&eve).expect_failure("put guest/1 v --lease 7", "lease").await;
     dev.with_token(&bob).expect(0, "put jobs/1 v --lease 7").await;
     dev.stop().await;
+}
+
+/// Enables access control with the administrator `boss`, and returns that user's token.
+async fn enable_with_token(cluster: &Cluster) -> String {
+    cluster.expect(0, "user add boss --role root").await;
+    let token = cluster.expect(0, "token create boss").await.text();
+    cluster.cli().with_token(&token).expect(0, "auth enable").await;
+    token
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_keeps_access_control_and_later_revocations() {
+    let (source, target) = (Cluster::start(1).await, Cluster::start(1).await);
+    let token = enable_with_token(&source).await;
+    let (boss, dir) =
+        (source.cli().with_token(&token), source.dir().join("b").display().to_string());
+    boss.run_all(&[
+        "keyspace create shop",
+        "put shop/a 1 --keyspace shop",
+        "role add shop",
+        "role grant shop --keyspace shop --prefix shop/ read,write",
+        "user add shop --role shop",
+        "user add gone --role root",
+    ])
+    .await;
+    let mut tokens = Vec::new();
+    for user in ["shop", "shop", "gone"] {
+        tokens.push(boss.expect(0, &format!("token create {user} -o json")).await.json());
+    }
+    let first = boss.expect(0, &format!("backup create {dir} -o json")).await.json();
+    boss.run_all(&[
+        &format!("token revoke {}", tokens[1]["id"].as_str().unwrap()),
+        "role revoke shop --keyspace shop --prefix shop/ write",
+        "user remove gone",
+        &format!("backup create {dir}"),
+    ])
+    .await;
+
+    let restore = format!("backup restore {dir} --at {}", first["revision"]);
+    let part = format!("{restore} --keyspace shop=open");
+    target.expect_stderr(2, &part, "--without-access-control").await;
+    target.run_all(&[&format!("{part} --without-access-control"), "delete ready"]).await;
+    assert_eq!(target.expect(0, "get shop/a --keyspace open").await.text(), "1");
+    // An anonymous caller would be locked out.
+    target.expect_stderr(6, &restore, "no keys were restored").await;
+    target.expect(3, "keyspace show shop").await;
+    let boss = target.cli().with_token(&token);
+    boss.expect_stderr(0, &restore, "--with-revoked").await;
+
+    let [shop, revoked, gone] = [0, 1, 2]
+        .map(|at| target.keyspace("shop").with_token(tokens[at]["secret"].as_str().unwrap()));
+    target.cli().expect_failure("get shop/a --keyspace shop", "authentication required").await;
+    assert_eq!(shop.expect(0, "get shop/a").await.text(), "1");
+    shop.expect_failure("put shop/a 2", "ROLE --keyspace shop --prefix shop/a write").await;
+    for former in [revoked, gone] {
+        former.expect_failure("get shop/a", "not valid").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn taking_access_away_names_the_nodes_that_lack_the_change() {
+    let mut cluster = Cluster::start(3).await;
+    let token = enable_with_token(&cluster).await;
+    cluster.node(3).kill();
+    let boss = cluster.cli().env("QUORATE_ENDPOINTS", &cluster.endpoints()[0]).with_token(&token);
+    wait_until("a change by the majority", READY_TIMEOUT, async || {
+        boss.run("user limit boss --requests-in-flight 99").await.code == 0
+    })
+    .await;
+    boss.run_all(&["role add app", "user add ada --role app"]).await;
+    boss.expect_stderr(6, "user remove ada --timeout 4s", "node 3 did not confirm").await;
+    boss.expect(3, "user describe ada").await;
+    boss.expect(0, "role remove app --no-wait").await;
 }

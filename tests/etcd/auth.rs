@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::servers::start_quorate;
+use crate::harness::{READY_TIMEOUT, wait_until};
 use crate::http::send;
 
 #[tokio::test]
@@ -50,4 +51,16 @@ async fn etcd_auth_applies_to_all_nodes_and_native_clients() {
     let app = cluster.at(1).with_token(token);
     let history = app.run("history a --keyspace etcd --authors").await;
     assert!(history.stdout.ends_with(b"\tapp\ta\n"), "{history:?}");
+
+    let root = call("", "auth/authenticate", r#"{"name":"root","password":"p"}"#, "token").await;
+    // `dev kill` has no credentials. Changes wait for all nodes whether or not access control is enabled.
+    call(root["token"].as_str().unwrap(), "auth/disable", "{}", "header").await;
+    cluster.at(1).expect(0, "dev --dir data kill 3").await;
+    let narrower = r#"{"name":"a","perm":{"permType":"READ","key":"YQ=="}}"#;
+    wait_until("a narrower grant to name the missing node", READY_TIMEOUT, async || {
+        let headers = ["Grpc-Timeout: 2S"];
+        let response = send(&cluster.etcd[0], "POST /v3/auth/role/grant", &headers, narrower).await;
+        response.whole().await.text().contains("node 3 did not confirm")
+    })
+    .await;
 }

@@ -256,10 +256,11 @@ async fn authentication_is_used_by_imports_and_kept_in_snapshots() {
     let anonymous = format!("import --from-etcd {source} --switch-after 10ms");
     target.expect_failure(&anonymous, "--etcd-user").await;
     let login = format!("{anonymous} --etcd-user root --etcd-password-file {password}");
-    for (text, code) in [("wrong", 1), ("\u{feff}p\r\n", 0)] {
+    for (text, code) in [("wrong", 1), ("\u{feff}p\r\n", 2)] {
         std::fs::write(&password, text).unwrap();
         target.expect(code, &login).await;
     }
+    target.expect(0, &format!("{login} --without-access-control")).await;
     assert!(read_all(&target.etcd[0]).await.kvs == before.kvs);
 
     let copy = dir.path().join("copy.db");
@@ -270,6 +271,9 @@ async fn authentication_is_used_by_imports_and_kept_in_snapshots() {
         assert!(has(b"authEnabled\x01") && !has(b"argon2"), "{user}");
         assert_eq!(has(b"read-all"), lists_users, "{user}");
     }
+    let import = format!("import {} --keyspace copy", copy.display());
+    target.expect_stderr(2, &import, "--without-access-control").await;
+    target.expect(0, &format!("{import} --without-access-control")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

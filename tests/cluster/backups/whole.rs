@@ -110,17 +110,13 @@ async fn backup_reports_that_an_unreachable_node_may_have_eventual_writes() {
     let dir = cluster.dir().join("backups").display().to_string();
     cluster.expect(0, "keyspace create seen --mode eventual").await;
     let create = format!("backup create {dir} --keyspace seen");
-    let is_silent = async |cluster: &Cluster| {
-        let ran = cluster.run(&create).await;
-        (ran.code == 0).then(|| !ran.stderr.contains("eventual writes"))
-    };
-    wait_until("a complete backup", READY_TIMEOUT, async || {
-        is_silent(&cluster).await == Some(true)
-    })
-    .await;
+    cluster.wait_for_success(&create).await;
     cluster.node(3).kill();
-    wait_until("a warning", READY_TIMEOUT, async || {
-        is_silent(&cluster).await.inspect(|is_silent| assert!(!is_silent)).is_some()
+    wait_until("an incomplete backup", READY_TIMEOUT, async || {
+        let ran = cluster.run(&create).await;
+        assert_ne!(ran.code, 0);
+        ran.code == 6 && ran.stderr.contains("eventual writes")
     })
     .await;
+    cluster.expect_stderr(0, &format!("{create} --allow-incomplete"), "eventual writes").await;
 }

@@ -199,6 +199,27 @@ async fn rotation_and_a_missing_key_lose_nothing() {
 }
 
 #[tokio::test]
+async fn a_new_backup_has_no_plain_version_from_before_a_mark() {
+    let (cluster, _keys) = start(1).await;
+    let dir = cluster.dir().join("backup");
+    let to = dir.display();
+    cluster
+        .run_all(&[
+            &format!("put s/a {SECRET}"),
+            "put public db.example",
+            "config secret mark s/",
+            &format!("backup create {to}"),
+            &format!("backup verify {to}"),
+            &format!("backup restore {to} --keyspace default=copy"),
+        ])
+        .await;
+    assert_ne!(files_with(&dir, "db.example"), "");
+    assert_eq!(files_with(&dir, SECRET), "");
+    let history = cluster.expect(0, "history s/a --reveal --keyspace copy").await.text();
+    assert_eq!(history.matches(SECRET).count(), 2, "{history}");
+}
+
+#[tokio::test]
 async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
     let (source, _keys) = start(1).await;
     let target = source.start_another(1).await;

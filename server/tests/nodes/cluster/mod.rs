@@ -50,6 +50,7 @@ mod one_copy;
 mod operator_requests;
 mod pipelines;
 mod private_positions;
+mod protection;
 mod quota_coverage;
 mod receipts;
 mod recoveries;
