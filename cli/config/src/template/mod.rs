@@ -2,7 +2,8 @@
 //!
 //! Rendering is pure. A missing value is an error, never an empty string.
 
-mod concatenation;
+mod comparison;
+mod operators;
 mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use minijinja::syntax::SyntaxConfig;
+use minijinja::value::{Rest, from_args};
 use minijinja::{Environment, Error, ErrorKind, UndefinedBehavior, Value, context};
 use parking_lot::Mutex;
 use quorate_documents::{Form, Kind, Node, parse};
@@ -66,7 +68,10 @@ pub fn render(
     let get_values = Arc::clone(&values);
     let used = Arc::new(Mutex::new(Rendering::default()));
     let (get_used, keys_used) = (Arc::clone(&used), Arc::clone(&used));
-    environment.add_function("get", move |key: String, default: Option<Value>| {
+    environment.add_function("get", move |key: String, rest: Rest<Value>| {
+        // An optional argument would take the default `none` for a missing one.
+        let _: (Option<&Value>,) = from_args(&rest)?;
+        let default = rest.first().filter(|default| !default.is_undefined()).cloned();
         check_scope(&get_scope, &key)?;
         get_used.lock().keys.insert(key.clone());
         get(&get_values, &key, default)
@@ -82,8 +87,10 @@ pub fn render(
     let spellings = Arc::new(FloatSpellings::default());
     let filter_spellings = Arc::clone(&spellings);
     environment.add_filter("fromjson", move |text: String| from_json(&text, &filter_spellings));
+    minijinja_contrib::add_to_environment(&mut environment);
+    comparison::install(&mut environment);
     text::install(&mut environment, &spellings);
-    let text = concatenation::convert_operands(template, environment.syntax())
+    let text = operators::rewrite(template, environment.syntax())
         .and_then(|template| environment.render_named_str(name, &template, context! {}))
         .map_err(|error| TemplateError {
             name: name.to_owned(),
@@ -302,6 +309,55 @@ mod tests {
         check("\n{{ 1 ~ }}", Err("line 2: unexpected"));
         check("\n{{ 1 ~ nothing }}", Err("line 2: undefined"));
         check("{{ nothing|join }}", Err("undefined"));
+    }
+
+    #[test]
+    fn text_compares_as_the_number_or_boolean_that_it_spells() {
+        for (expression, expected) in [
+            ("v > 10", "false"),
+            ("10>v", "true"),
+            ("v <= 9.5 and v >= 9", "true"),
+            ("v < '10'", "true"),
+            ("'b' > 'a10'", "true"),
+            ("10 > v > 0", "true"),
+            ("0 < v < 5", "false"),
+            ("v == 9 and not v != 9", "true"),
+            ("v == '09' or 'nine' == 9", "false"),
+            ("'false' == false", "true"),
+            ("v in [8, 9]", "true"),
+            ("v not in [8, 9]", "false"),
+            ("'b' in 'abc' and 'a' in {'a': 1} and 'b' not in {'a': 1}", "true"),
+            ("v is gt 10", "false"),
+            ("[v, '11']|select('>', 10)|list", r#"["11"]"#),
+            ("[{}, {'a': v}]|selectattr('a', 'eq', 9)|list|length", "1"),
+            ("-1 + 2 < v ~ 0 if [v < 1][0] == false else 0", "true"),
+            ("dict(a=v < 10, b=(v > 1) == (v > 2))", r#"{"a": true, "b": true}"#),
+            ("['false', 'No\\n', '0', '', 'TRUE', 'on', 2]|map('bool')|select|list|length", "3"),
+        ] {
+            check(&format!("{{% set v = '9' %}}{{{{ {expression} }}}}"), Ok(expected));
+        }
+        check("{% for a, b in [(1, '9'), (2, '11')] if b in [11] %}{{ a }}{% endfor %}", Ok("2"));
+        check("\n{{ get('app/db/host') > 10 }}", Err("line 2: cannot order string and number"));
+        check("{{ none < 1 }}", Err("cannot order"));
+        check("{{ nothing == 1 }}", Err("undefined"));
+        check("{{ 'maybe'|bool }}", Err("`bool` takes"));
+    }
+
+    #[test]
+    fn everyday_jinja_works() {
+        for (expression, expected) in [
+            ("get('none', none) is none", "true"),
+            ("'8080\\n'|int + ' 1.5'|float", "8081.5"),
+            (r#"('{"b": 1, "a": 2}'|fromjson).items()|map('first')|join"#, "ba"),
+            ("'a,b'.split(',')|join(' ')", "a b"),
+            ("' '.join([true, none, 'a'])", "true null a"),
+            ("'{} {:.1f}'.format(true, 1.0)", "true 1.0"),
+            ("'p@ss word'|urlencode ~ true|urlencode", "p%40ss%20wordtrue"),
+        ] {
+            check(&format!("{{{{ {expression} }}}}"), Ok(expected));
+        }
+        check("{% for a in [1, 2] %}{{ loop.nextitem }}{% break %}{% endfor %}", Ok("2"));
+        check("{{ get('none', 1, 2) }}", Err("too many"));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use minijinja::value::{Kwargs, Rest, ValueKind, ValueOrKwargs, from_args};
 use minijinja::{Environment, Error, State, Value, escape_formatter, filters};
+use minijinja_contrib::pycompat;
 use parking_lot::Mutex;
 
 /// Maximum nesting of the lists and maps that are printed as JSON.
@@ -44,10 +45,32 @@ pub(super) fn install(environment: &mut Environment<'_>, spellings: &Arc<FloatSp
         let (value,): (&Value,) = from_args(&arguments)?;
         Ok(Value::from(json_text(value, spellings, 0).unwrap_or_else(|| filters::pprint(value))))
     });
+    add_filter(environment, "urlencode", spellings, |_, arguments, spellings| {
+        let (value,): (&Value,) = from_args(&arguments)?;
+        let is_query = value.kind() == ValueKind::Map;
+        let value = if is_query { value.clone() } else { printable(value, spellings) };
+        filters::urlencode(&value).map(Value::from)
+    });
+    add_methods(environment, Arc::clone(spellings));
     let spellings = Arc::clone(spellings);
     environment.set_formatter(move |out, state, value| match json_text(value, &spellings, 0) {
         Some(text) => out.write_str(&text).map_err(Error::from),
         None => escape_formatter(out, state, value),
+    });
+}
+
+/// Adds the methods of Python's strings, lists and maps.
+fn add_methods(environment: &mut Environment<'_>, spellings: Arc<FloatSpellings>) {
+    environment.set_unknown_method_callback(move |state, value, method, arguments| {
+        let convert = |argument: &Value| match (method, argument.kind()) {
+            ("format", ValueKind::Bool | ValueKind::None) => Ok(printable(argument, &spellings)),
+            ("join", ValueKind::Seq | ValueKind::Iterable) => {
+                Ok(argument.try_iter()?.map(|item| printable(&item, &spellings)).collect())
+            }
+            _ => Ok::<Value, Error>(argument.clone()),
+        };
+        let arguments = arguments.iter().map(convert).collect::<Result<Vec<_>, _>>()?;
+        pycompat::unknown_method_callback(state, value, method, &arguments)
     });
 }
 
