@@ -148,7 +148,8 @@ fn table(map: &Map, path: &str, text: &mut String) -> Result<(), String> {
     Ok(())
 }
 
-fn inline(node: &Node) -> Result<String, String> {
+/// Writes a value on one line, or returns why TOML cannot represent it.
+pub(crate) fn inline(node: &Node) -> Result<String, String> {
     Ok(match node {
         Node::Tagged(_) => return Err("tags are not supported".to_owned()),
         Node::List(list) => {
@@ -187,7 +188,8 @@ fn quoted(text: &str) -> String {
     json::quoted(text).replace('\u{7f}', "\\u007f")
 }
 
-fn key(name: &str) -> String {
+/// Writes a name, quoted if necessary.
+pub(crate) fn key(name: &str) -> String {
     let is_bare = !name.is_empty()
         && name.bytes().all(|one| one.is_ascii_alphanumeric() || one == b'_' || one == b'-');
     if is_bare { name.to_owned() } else { quoted(name) }

@@ -84,6 +84,16 @@ impl Scalar {
         Self { kind, text: text.into(), written: None }
     }
 
+    /// The value of a YAML setting that was left blank: an empty string that is written as nothing.
+    pub(crate) fn omitted() -> Self {
+        Self { kind: Kind::Text, text: String::new(), written: Some("".into()) }
+    }
+
+    /// Whether this is the value of a YAML setting that was left blank.
+    pub fn is_omitted(&self) -> bool {
+        self.written.as_deref() == Some("")
+    }
+
     /// Whether the scalar was unquoted in a YAML document.
     pub(crate) fn is_plain(&self) -> bool {
         let written = self.written.as_deref();

@@ -1,6 +1,7 @@
 //! Writes a tree as YAML: maps in block style, lists in flow style, and scalars as originally written.
 
 use crate::json;
+use crate::settings::SettingsForm;
 use crate::tree::{DocumentError, Form, Kind, Map, Node, Scalar};
 use crate::yaml::{self, resolve_plain};
 
@@ -67,7 +68,10 @@ pub(crate) fn write_like(document: &Node, texts: &[&str]) -> Option<String> {
 }
 
 fn round_trips(text: &str, document: &Node) -> bool {
-    yaml::parse(text).is_ok_and(|same| json::is_equivalent(&same, document))
+    let is_same = |parsed: Node| json::is_equivalent(&parsed, document);
+    // Only a settings file reads a blank value as the empty string.
+    yaml::parse(text).is_ok_and(is_same)
+        || SettingsForm::Document(Form::Yaml).parse(text).is_ok_and(is_same)
 }
 
 fn write_document(document: &Node, as_written: bool) -> String {
@@ -82,7 +86,8 @@ fn write_document(document: &Node, as_written: bool) -> String {
     text
 }
 
-fn block(map: &Map, depth: usize, as_written: bool, text: &mut String) {
+/// Writes the entries of a map in block style, indented by `depth` levels.
+pub(crate) fn block(map: &Map, depth: usize, as_written: bool, text: &mut String) {
     for (name, value) in map {
         text.push_str(&"  ".repeat(depth));
         text.push_str(&format_string(name));
@@ -93,6 +98,7 @@ fn block(map: &Map, depth: usize, as_written: bool, text: &mut String) {
                 block(inner, depth + 1, as_written, text);
                 continue;
             }
+            Node::Scalar(scalar) if scalar.is_omitted() => {}
             Node::Scalar(Scalar { written: Some(written), .. }) if as_written => {
                 text.push(' ');
                 text.push_str(written);
@@ -114,7 +120,7 @@ fn block(map: &Map, depth: usize, as_written: bool, text: &mut String) {
 }
 
 /// Writes a node in flow style, where a comma ends a plain scalar.
-fn inline(node: &Node, as_written: bool, text: &mut String) {
+pub(crate) fn inline(node: &Node, as_written: bool, text: &mut String) {
     match node {
         Node::Scalar(one) => text.push_str(&scalar(one, as_written)),
         Node::Tagged(tagged) => {
@@ -166,7 +172,7 @@ fn scalar(scalar: &Scalar, as_written: bool) -> String {
 }
 
 /// Writes a string, unquoted only if every YAML version reads it as a string.
-fn format_string(text: &str) -> String {
+pub(crate) fn format_string(text: &str) -> String {
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text.chars().all(|one| one.is_ascii_alphanumeric() || "_-./".contains(one))
         && resolve_plain(text).kind == Kind::Text;

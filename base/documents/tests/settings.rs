@@ -106,3 +106,45 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_edit_keeps_the_text_of_all_other_settings() {
+    // Each file is edited to the settings of its expected text.
+    for (name, before, after) in [
+        ("a.yaml", "# top\né: 'x' # why\nb:\nc: 1 # n\n", "# top\né: 'x' # why\nb:\nc: 2 # n\n"),
+        ("a.yaml", "a:\nb: # none\nc:\n", "a: 1\nb: x # none\nc:\n"),
+        (
+            "a.yaml",
+            "a:\n    b: 1\n    c: 2\n\nd: 3",
+            "a:\n    b: 1\n    e: 4\n\nd: 3\nf:\n  g: 5\n",
+        ),
+        ("a.yaml", "a: 1\r\nb:\r\n", "a: 1\r\nb:\r\nc: 2\r\n"),
+        ("a.yaml", "a:\n  - 1 # one\n  - 2\n", "a:\n  - 1 # one\n  - 3\n"),
+        ("a.yaml", "a:\n- 1\nb: [1] # c\n", "a:\n- 1\n- 2\nb: [1, 2] # c\n"),
+        ("a.yaml", "a: {b: 1, c: 2, d: 3} # e\n", "a: {c: 2, f: 4} # e\n"),
+        ("a.yaml", "a: |\n  x\n  y\n\nb: !s p\n", "a: z\n\nb: !s q\n"),
+        ("a.yaml", "a: &x 1\nb: *x\n", "a: &x 2\nb: 1\n"),
+        ("a.yaml", "a: &x\n  b: 1\nc:\n  <<: *x\n", "a: &x\n  b: 1\nc:\n  <<: *x\n  b: 2\n"),
+        ("a.yaml", "a: 1\n---\nb: 2\n", "a: 3\n---\nb: 2\n"),
+        (
+            "a.json",
+            "{\n\t\"a\": 1, // c\n\t\"b\": 2\n}",
+            "{\n\t\"a\": 3, // c\n\t\"b\": 2,\n\t\"d\": 4\n}",
+        ),
+        ("a.toml", "a = 1_0 # c\n[t]\nb = 1\nc = 2\n", "a = 1_0 # c\nd = 4\n[t]\nb = 3\n"),
+        ("a.toml", "a = 1\n[t]\nb = 1\n[u]\nc = { d = 1 }\n", "a = 1\n[u]\nc = { d = 2 }\n"),
+        (".env", "# c\nexport A=1 # d\nB=${A}\nC=2\n", "# c\nexport A=2 # d\nB=1\nD=3\n"),
+        ("a.properties", "! c\nb : 1\na = 2\n", "! c\nb : 3\na = 2\nc=4\n"),
+    ] {
+        let form = SettingsForm::of_name(name.as_bytes()).unwrap();
+        let edited = form.edit(before, &form.parse(after).unwrap());
+        assert_eq!(edited.as_deref(), Some(after), "{before}");
+    }
+}
+
+#[test]
+fn a_blank_setting_is_written_blank() {
+    let text = "a:\n  b:\nc: \"\"\n";
+    let document = SettingsForm::of_name(b"a.yaml").unwrap().parse(text).unwrap();
+    assert_eq!(quorate_documents::write(&document, Form::Yaml).unwrap(), text);
+}

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_documents::{DocumentError, Form, Kind, Map, Node, Scalar, line, parse};
+use quorate_documents::{DocumentError, Form, Kind, Map, Node, Tagged, line, parse};
 use thiserror::Error;
 
 /// Maximum nesting depth of maps. Deeper documents are rejected.
@@ -208,12 +208,34 @@ fn retain_entries(source: &Map, parent: &str, values: &mut BTreeMap<&str, &str>)
     map
 }
 
-/// Replaces a node's value. A string stays a string.
+/// Replaces a node's value, keeping its type or tag if the new value can have it. A string stays a string.
 fn replace_value(node: &Node, value: &str) -> Node {
-    match node {
-        Node::Scalar(Scalar { kind: Kind::Text, .. }) => Node::text(value),
-        Node::Scalar(_) | Node::List(_) | Node::Map(_) | Node::Tagged(_) => infer_type(value),
-    }
+    // A scalar of another type than text that is stored exactly as `value`.
+    let typed = |parsed: Option<Node>| {
+        parsed.filter(
+            |node| matches!(node, Node::Scalar(it) if it.kind != Kind::Text && it.text == value),
+        )
+    };
+    let same_type = match node {
+        Node::Scalar(scalar) => match scalar.kind {
+            Kind::Text if !scalar.is_omitted() => Some(Node::text(value)),
+            Kind::Time => {
+                let document = parse(&format!("v = {value}"), Form::Toml).ok();
+                typed(document.and_then(|it| it.as_map()?.get("v").cloned()))
+            }
+            Kind::Number | Kind::Open | Kind::Truth => typed(parse(value, Form::Yaml).ok()),
+            Kind::Text | Kind::Null => None,
+        },
+        Node::Tagged(tagged) => {
+            let text = value.strip_prefix(&tagged.tag).and_then(|rest| rest.strip_prefix(' '));
+            let text = text.filter(|text| !text.is_empty() && *text == text.trim_end());
+            text.map(|text| {
+                Node::Tagged(Tagged { node: Node::text(text), ..(**tagged).clone() }.into())
+            })
+        }
+        Node::List(_) | Node::Map(_) => None,
+    };
+    same_type.unwrap_or_else(|| infer_type(value))
 }
 
 /// Infers a value's type: a number, boolean, list or map if it parses as one, otherwise a string.
@@ -324,6 +346,14 @@ mod tests {
         let text = r#"{"a":1,"a/b":2,"routes":{"/":"x","/api":"y","/api/v1":"z"}}"#;
         assert_eq!(keys(text, Form::Json), "a=1;a/b=2;routes//=x;routes//api=y;routes//api/v1=z");
         assert_eq!(line(&nest(&bundle(text, Form::Json), None).unwrap()), text);
+    }
+
+    #[test]
+    fn a_changed_value_keeps_its_type_and_tag() {
+        let source = parse("v: 1.10\nmode: 0640\nkey: !secret a\nn: 1\n", Form::Yaml).unwrap();
+        let changed = "v: 1.20\nmode: 0644\nkey: !secret b\nn: many\n";
+        let document = nest(&bundle(changed, Form::Yaml), Some(&source)).unwrap();
+        assert_eq!(document, parse(changed, Form::Yaml).unwrap());
     }
 
     #[test]

@@ -2,8 +2,10 @@
 //! documents, JSON with comments), and the flat formats `.properties` and `.env`.
 
 mod dotenv;
+mod edit;
 mod json_comments;
 mod locate;
+mod outline;
 mod properties;
 mod yaml_stream;
 
@@ -65,6 +67,12 @@ impl SettingsForm {
             Self::Properties => properties::parse(&with_line_feeds(text)).map(Node::Map),
             Self::Env => Ok(Node::Map(dotenv::parse(&with_line_feeds(text))?.0)),
         }
+    }
+
+    /// Changes a file so that it parses as `wanted`, and keeps the text of all else: comments, order, quotes and
+    /// anchors. `None` if `text` does not parse, or the change needs another layout.
+    pub fn edit(self, text: &str, wanted: &Node) -> Option<String> {
+        edit::edit(self, text, wanted)
     }
 
     /// The references that [`Self::parse`] expands in a text that it accepts.

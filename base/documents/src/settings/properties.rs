@@ -30,7 +30,7 @@ pub(super) fn parse(text: &str) -> Result<Map, DocumentError> {
 }
 
 /// Splits an entry at its first unescaped separator or blank.
-fn split_entry(entry: &str) -> (&str, &str) {
+pub(super) fn split_entry(entry: &str) -> (&str, &str) {
     let mut is_escaped = false;
     let end = entry.find(|next: char| {
         let is_end = !is_escaped && (BLANKS.contains(&next) || SEPARATORS.contains(&next));

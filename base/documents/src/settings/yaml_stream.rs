@@ -1,7 +1,7 @@
 //! Merges the documents of a YAML file into one map of settings.
 
 use super::{line_error, locate};
-use crate::tree::{DocumentError, Kind, Map, Node};
+use crate::tree::{DocumentError, Kind, Map, Node, Scalar};
 
 /// Empty documents are skipped. A setting with two values is an error, because programs disagree on whether
 /// a later document overrides an earlier one, is a profile, or is a separate object.
@@ -43,7 +43,7 @@ fn fill_omitted_values(map: &mut Map) {
                         Some("~" | "null" | "Null" | "NULL")
                     ) =>
             {
-                *node = Node::text("");
+                *node = Node::Scalar(Scalar::omitted());
             }
             _ => {}
         }

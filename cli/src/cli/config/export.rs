@@ -32,10 +32,10 @@ type Values = BTreeMap<Bytes, (Bytes, Option<u64>)>;
 
 Exporting to a directory writes each value to a file, byte for byte. A path that ends in .yaml,
 .toml, .json, .properties or .env produces a single document.
-In a .env file, db/host is DB_HOST. If the last step was applied from a document, that
-document is reproduced with any later changes. Other keys become nested maps: values that parse as
-a number, boolean, list or map get that type, and all others are strings. The output gets its
-final name only once it is complete.")]
+In a .env file, db/host is DB_HOST. If the last step was applied from a document in the same
+format, only the settings that have changed since are rewritten in it. Other keys become nested
+maps: values that parse as a number, boolean, list or map get that type, and all others are
+strings. The output gets its final name only once it is complete.")]
 pub(in crate::cli) struct ExportArgs {
     /// Key prefix
     prefix: OsString,
@@ -123,26 +123,22 @@ fn document_text(
     values: &Values,
     source: Option<(SettingsForm, String, Node)>,
 ) -> Result<String, CliError> {
-    if let Some((source_form, text, document)) = &source
-        && *source_form == form
-        && let Ok(keys) = flatten(document)
-        && keys.len() == values.len()
-        && keys.iter().all(|(key, value)| {
-            let current = values.get(key.as_bytes());
-            current.is_some_and(|(current, _)| current == value)
-        })
-    {
-        return Ok(text.clone());
-    }
-    let SettingsForm::Document(form) = form else {
-        return flat_text(form, values);
+    let original = source.as_ref().filter(|(source_form, ..)| *source_form == form);
+    let edited = |wanted: &Node| form.edit(&original?.1, wanted);
+    let SettingsForm::Document(document_form) = form else {
+        let text = flat_text(form, values)?;
+        return Ok(form.parse(&text).ok().as_ref().and_then(edited).unwrap_or(text));
     };
-    let source = source.map(|(_, _, document)| document);
     let keys = values.iter().map(|(key, (value, _))| (key, value));
-    let document = nest(keys, source.as_ref()).map_err(|error| {
-        CliError::refused(Exit::Failed, error.to_string(), "export to a directory instead")
-    })?;
-    write(&document, form).map_err(|error| {
+    let document =
+        nest(keys, source.as_ref().map(|(_, _, document)| document)).map_err(|error| {
+            CliError::refused(Exit::Failed, error.to_string(), "export to a directory instead")
+        })?;
+    // An edit treats numbers of equal value as unchanged, but their text is stored.
+    let has_values =
+        |text: &String| form.parse(text).is_ok_and(|parsed| flatten(&parsed) == flatten(&document));
+    let text = edited(&document).filter(has_values);
+    text.map_or_else(|| write(&document, document_form), Ok).map_err(|error| {
         let hint = "export to a .json file or a directory instead";
         CliError::refused(Exit::Failed, error.to_string(), hint)
     })
