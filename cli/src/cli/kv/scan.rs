@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use clap::Args;
 use quorate_client::{Entry, Listing, ReadOptions, Receipt, ScanOptions};
-use quorate_types::Revision;
 use quorate_types::limits::SCAN_ROWS_MAX;
+use quorate_types::{RESERVED_PREFIX, Revision};
 use serde_json::Map;
 
 use super::consistency::LevelArgs;
@@ -47,6 +47,9 @@ pub(in crate::cli) struct ScanArgs {
     at: Option<u64>,
     #[command(flatten)]
     level: LevelArgs,
+    /// Whether to omit the sub-prefix of Quorate's own keys.
+    #[arg(skip)]
+    hides_reserved: bool,
 }
 
 #[derive(Args, Debug)]
@@ -58,13 +61,18 @@ Sub-prefixes end with a slash. For all keys below them, use `quorate scan --keys
 pub(in crate::cli) struct LsArgs {
     /// Key prefix [default: all keys]
     prefix: Option<OsString>,
+    /// Also list .quorate/, which holds Quorate's own keys
+    #[arg(long, short)]
+    all: bool,
     #[command(flatten)]
     level: LevelArgs,
 }
 
 impl From<LsArgs> for ScanArgs {
-    fn from(LsArgs { prefix, level }: LsArgs) -> Self {
-        Self { prefix, level, keys_only: true, delimiter: Some("/".into()), ..Self::default() }
+    fn from(LsArgs { prefix, all, level }: LsArgs) -> Self {
+        let hides_reserved = !all && prefix.as_ref().is_none_or(|prefix| prefix.is_empty());
+        let delimiter = Some("/".into());
+        Self { prefix, level, hides_reserved, keys_only: true, delimiter, ..Self::default() }
     }
 }
 
@@ -92,7 +100,9 @@ pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), 
             for entry in page.entries.drain(..preceding) {
                 print_entry(&mut output, &entry, &page.receipt, args.keys_only)?;
             }
-            print_prefix(&mut output, &prefix, &page.receipt)?;
+            if !args.hides_reserved || prefix != RESERVED_PREFIX {
+                print_prefix(&mut output, &prefix, &page.receipt)?;
+            }
         }
         print(&mut output, &page.entries, &page.receipt, args.keys_only)?;
         if page.next_page_token.is_empty() {
