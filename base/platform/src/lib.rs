@@ -80,6 +80,11 @@ pub trait Platform: Sync {
     /// The name of this machine.
     fn host_name(&self) -> Option<String>;
 
+    /// Maximum size of one environment variable: `NAME=VALUE` and a zero byte.
+    fn variable_max_bytes(&self) -> usize {
+        usize::MAX
+    }
+
     /// Makes this process the parent of its orphaned descendants (a subreaper).
     fn adopt_orphans(&self) {}
 

@@ -58,6 +58,11 @@ impl Platform for Linux {
         Some(fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
     }
 
+    fn variable_max_bytes(&self) -> usize {
+        // `MAX_ARG_STRLEN` is 32 pages. With pages above 4 KiB, the kernel would allow more.
+        128 << 10
+    }
+
     fn adopt_orphans(&self) {
         // Without subreaper support, orphans are reparented to init.
         let _ = set_child_subreaper(Some(getpid()));

@@ -24,17 +24,24 @@ pub enum VariableError {
     /// A value contains a zero byte, which an environment cannot hold.
     #[error("the value of {key:?} has a zero byte")]
     ZeroByte { key: String },
+    /// A variable exceeds the system's limit.
+    #[error(
+        "the key {key:?} is too large for the environment: {bytes} bytes as a variable; at most {max_bytes}"
+    )]
+    TooLarge { key: String, bytes: usize, max_bytes: usize },
 }
 
 /// Converts keys, given without their prefix, to variables. Each byte other than a letter, digit or `_`
 /// becomes `_`, and a leading digit is prefixed with `_`. With `upcase`, letters are converted to upper case.
+/// `max_bytes` limits each `NAME=VALUE`, with its terminating zero byte.
 ///
 /// # Errors
 ///
-/// [`VariableError`] if two names collide or a value contains a zero byte.
+/// [`VariableError`] if two names collide, or a value is too large or contains a zero byte.
 pub fn variables<'a>(
     keys: impl IntoIterator<Item = (&'a [u8], &'a Bytes)>,
     upcase: bool,
+    max_bytes: usize,
 ) -> Result<BTreeMap<String, OsString>, VariableError> {
     let mut key_by_name: BTreeMap<String, &[u8]> = BTreeMap::new();
     let mut variables = BTreeMap::new();
@@ -50,6 +57,10 @@ pub fn variables<'a>(
         }
         if value.contains(&0) {
             return Err(VariableError::ZeroByte { key: shown(key) });
+        }
+        let bytes = name.len() + value.len() + "=\0".len();
+        if bytes > max_bytes {
+            return Err(VariableError::TooLarge { key: shown(key), bytes, max_bytes });
         }
         variables.insert(name, OsString::from_vec(value.to_vec()));
     }
@@ -73,7 +84,7 @@ mod tests {
     fn check(keys: &[&'static str], upcase: bool, expected: Result<&str, &str>) {
         let value = Bytes::from_static(b"v");
         let keys = keys.iter().map(|key| (key.as_bytes(), &value));
-        let found = variables(keys, upcase);
+        let found = variables(keys, upcase, 12);
         let names = found.map(|map| map.into_keys().collect::<Vec<_>>().join(" "));
         let names = names.map_err(|error| error.to_string());
         assert_eq!(names.as_deref().map_err(String::as_str), expected);
@@ -83,6 +94,8 @@ mod tests {
     fn keys_map_to_variable_names() {
         check(&["db/host", "db/port-1", "9"], true, Ok("DB_HOST DB_PORT_1 _9"));
         check(&["db/host", "DB/HOST"], false, Ok("DB_HOST db_host"));
+        let large = "the key \"db/port-10\" is too large for the environment: 13 bytes as a variable; at most 12";
+        check(&["db/port-10"], true, Err(large));
         let twice = "the keys \"a-b\" and \"a/b\" both map to the variable A_B";
         check(&["a-b", "a/b"], true, Err(twice));
     }
@@ -90,7 +103,7 @@ mod tests {
     #[test]
     fn values_with_a_zero_byte_are_refused() {
         let value = Bytes::from_static(b"a\0b");
-        let refused = variables([(&b"k"[..], &value)], true);
+        let refused = variables([(&b"k"[..], &value)], true, 12);
         assert_eq!(refused, Err(VariableError::ZeroByte { key: "k".to_owned() }));
     }
 }

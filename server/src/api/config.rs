@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use quorate_client::config::{ConfigPrefix, explain_layers, split_layers};
+use quorate_client::config::{ConfigPrefix, empty_layers, merge_layers};
 use quorate_gateway::GatewayError;
 use quorate_proto::v1;
 use serde_json::{Map, Value};
@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::error::ApiError;
 use super::request::ApiRequest;
-use super::response::tagged_json;
+use super::response::{set_header, tagged_json};
 
 /// Maximum size of the entries under the prefix.
 const DOCUMENT_MAX_BYTES: usize = 8 << 20;
@@ -53,10 +53,11 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
             values.insert(key, entry.value);
         }
     }
-    if !layers.is_empty() {
-        let merged = explain_layers(split_layers(&values, &layers)).into_iter();
-        values = merged.map(|(key, found)| (key, found.wins.value)).collect();
-    }
+    let empty = empty_layers(&values, &layers)
+        .into_iter()
+        .map(|layer| layer.as_bytes().escape_ascii().to_string());
+    let empty = Vec::from_iter(empty).join(",");
+    let values = merge_layers(&values, &layers);
     let mut document = Map::new();
     for (key, value) in &values {
         let (Ok(name), Ok(text)) = (str::from_utf8(key), str::from_utf8(value)) else {
@@ -69,5 +70,9 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         document.insert(name.to_owned(), text.into());
     }
     let json = Value::Object(document).to_string();
-    Ok(tagged_json(&request, found.receipt.as_ref(), version, json))
+    let mut response = tagged_json(&request, found.receipt.as_ref(), version, json);
+    if !empty.is_empty() {
+        set_header(response.headers_mut(), "quorate-empty-layers", empty);
+    }
+    Ok(response)
 }

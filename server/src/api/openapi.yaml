@@ -138,7 +138,7 @@ paths:
         - $ref: "#/components/parameters/level"
         - $ref: "#/components/parameters/timeout"
         - $ref: "#/components/parameters/session"
-        - {name: layers, in: query, schema: {type: string}, example: "base,env/prod", description: Sub-prefixes to merge; later ones win.}
+        - {name: layers, in: query, schema: {type: string}, example: "base,env/prod", description: Sub-prefixes to merge; later ones win. The response header Quorate-Empty-Layers names those without keys.}
         - $ref: "#/components/parameters/ifNoneMatch"
       responses:
         "200":

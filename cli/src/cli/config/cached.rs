@@ -6,9 +6,10 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::Client;
 use quorate_client::cached::{CachedError, CachedLadder, CachedOptions};
-use quorate_client::config::{ConfigValues, Startup, explain_layers, split_layers};
+use quorate_client::config::{ConfigValues, LiveConfig, Startup, merge_layers};
 use quorate_types::chain;
 
+use super::read::warn_of_empty_layers;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::output::Output;
@@ -52,6 +53,7 @@ impl CachedArgs {
         let cached = client.cached(options).await.map_err(cached_error)?;
         let warn = |warning: &str| output.notice(&format!("warning: {warning}"));
         let startup = Startup::read(cached, ladder, warn).await.map_err(cached_error)?;
+        warn_of_empty_layers(output, startup.values(), &self.layers);
         let receipt = &startup.receipt;
         // Standard output is reserved for the child process or the rendered result.
         if output.receipt && output.is_json() {
@@ -84,8 +86,12 @@ impl CachedArgs {
         if !self.has_layers() {
             return values.clone();
         }
-        let merged = explain_layers(split_layers(values, &self.layers)).into_iter();
-        ConfigValues::new(merged.map(|(name, found)| (name, found.wins.value)).collect())
+        ConfigValues::new(merge_layers(values, &self.layers))
+    }
+
+    /// Starts to follow the configuration that was read.
+    pub(super) fn follow(&self, startup: Startup) -> LiveConfig {
+        startup.supervise(&self.layers)
     }
 
     /// The full keys that can provide a name, from lowest to highest precedence.
@@ -104,9 +110,9 @@ pub(super) async fn convert<T>(
     startup: &Startup,
     saves: bool,
     output: &Output,
-    conversion: impl Fn(&ConfigValues) -> Result<T, CliError>,
+    mut conversion: impl AsyncFnMut(&ConfigValues) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    match conversion(startup.values()) {
+    match conversion(startup.values()).await {
         Ok(converted) => {
             if saves && let Err(warning) = startup.save().await {
                 output.notice(&format!("warning: {warning}"));
@@ -114,7 +120,10 @@ pub(super) async fn convert<T>(
             Ok(converted)
         }
         Err(error) => {
-            let Some(Ok(converted)) = startup.fallback().map(conversion) else {
+            let Some(copy) = startup.fallback() else {
+                return Err(error);
+            };
+            let Ok(converted) = conversion(copy).await else {
                 return Err(error);
             };
             output.notice(&format!("warning: {error}; using the last-known-good copy"));

@@ -14,7 +14,7 @@ use quorate_documents::{Node, SettingsForm, write};
 use quorate_transfer::{Target, TransferError, display_key, marks};
 use serde_json::json;
 
-use super::config;
+use super::level::ReadLevel;
 use super::read::{no_keys_error, values};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -44,11 +44,13 @@ pub(in crate::cli) struct ExportArgs {
     /// Export the state after this step instead of the current state
     #[arg(long, value_name = "STEP", value_parser = clap::value_parser!(u64).range(1..))]
     step: Option<u64>,
+    #[command(flatten)]
+    level: ReadLevel,
 }
 
 pub(super) async fn run(args: ExportArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let config = config(&client, &args.prefix)?;
+    let config = args.level.config(&client, &args.prefix)?;
     let values = values(&config, args.step).await?;
     if values.is_empty() {
         return Err(no_keys_error(&config));

@@ -5,9 +5,11 @@
 //! `exec`, `flag` and `render` are the commands that consume configuration.
 
 mod cached;
+mod diff;
 pub(super) mod exec;
 mod export;
 pub(super) mod flag;
+mod level;
 mod preview;
 mod quota;
 mod read;
@@ -16,6 +18,7 @@ mod rollout;
 mod schema;
 mod secret;
 mod secret_keys;
+mod setting_history;
 mod step;
 
 use std::ffi::OsString;
@@ -37,15 +40,15 @@ use super::global::Session;
 /// Subcommands of `quorate config`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Show what applying a directory or file would change
-    Diff(step::DiffArgs),
+    /// Compare a prefix with a directory or file, or compare two layer stacks, prefixes or steps
+    Diff(diff::DiffArgs),
     /// Atomically apply a directory's files or a document's entries to a prefix, as one step
     Apply(step::ApplyArgs),
     /// Show a prefix's rollout, the version and health of its instances, and drift
     Status(rollout::StatusArgs),
     /// Roll back the running staged rollout
     Abort(rollout::AbortArgs),
-    /// List the steps applied to a prefix, newest first
+    /// List the steps applied to a prefix, or the values of one setting, newest first
     History(read::HistoryArgs),
     /// Restore an earlier state, as a new step
     Rollback(step::RollbackArgs),
@@ -136,7 +139,7 @@ impl BundleArgs {
 
 pub(super) async fn run(command: ConfigCommand, session: Session) -> Result<(), CliError> {
     match command {
-        ConfigCommand::Diff(args) => step::diff(args, session).await,
+        ConfigCommand::Diff(args) => diff::run(args, session).await,
         ConfigCommand::Apply(args) => step::apply(args, session).await,
         ConfigCommand::Status(args) => rollout::status(args, session).await,
         ConfigCommand::Abort(args) => rollout::abort(args, session).await,

@@ -1,5 +1,8 @@
 //! Prints a plan as a text diff or as JSON.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use quorate_client::config::{Change, Plan};
 use quorate_client::secrets::MASK;
 use quorate_documents::{LineChange, line_changes};
@@ -20,15 +23,26 @@ const KEYS_WITH_LINES_MAX: usize = 50;
 
 /// Prints each key that a plan would change, followed by its diff.
 pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
+    let with_lines = plan.changes.len() <= KEYS_WITH_LINES_MAX;
+    print_changes(output, &plan.changes, |key| plan.is_masked(key), with_lines)?;
+    if output.is_json() { Ok(()) } else { output.line(summary(plan)) }
+}
+
+/// Prints each changed key and, in JSON or with `with_lines`, the diff of its value.
+pub(super) fn print_changes(
+    output: &mut Output,
+    changes: &BTreeMap<Bytes, Change>,
+    is_masked: impl Fn(&Bytes) -> bool,
+    with_lines: bool,
+) -> Result<(), CliError> {
     if output.is_json() {
-        for (key, change) in &plan.changes {
-            output.json(&as_json(key, change, plan.is_masked(key)))?;
+        for (key, change) in changes {
+            output.json(&as_json(key, change, is_masked(key)))?;
         }
         return Ok(());
     }
     let paint = Paint::for_output(output);
-    let with_lines = plan.changes.len() <= KEYS_WITH_LINES_MAX;
-    for (key, change) in &plan.changes {
+    for (key, change) in changes {
         let name = display_key(key);
         match change {
             Change::Add { .. } => output.painted_line(paint.added(format_args!("+ {name}")))?,
@@ -39,13 +53,13 @@ pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
                 output.painted_line(paint.removed(format_args!("- {name}")))?
             }
         }
-        if with_lines && plan.is_masked(key) {
+        if with_lines && is_masked(key) {
             output.painted_line(paint.faint(format_args!("    {MASK}")))?;
         } else if with_lines {
             print_lines(output, paint, change)?;
         }
     }
-    output.line(summary(plan))
+    Ok(())
 }
 
 /// A one-line summary of a plan's changes.
@@ -62,12 +76,12 @@ pub(super) fn summary(plan: &Plan) -> String {
 }
 
 fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(), CliError> {
-    let text = |value: Option<&bytes::Bytes>| match value {
+    let text = |value: Option<&Bytes>| match value {
         Some(value) => String::from_utf8(value.to_vec()).ok(),
         None => Some(String::new()),
     };
     let (Some(before), Some(after)) = (text(change.before()), text(change.after())) else {
-        let bytes = |value: Option<&bytes::Bytes>| value.map_or(0, bytes::Bytes::len);
+        let bytes = |value: Option<&Bytes>| value.map_or(0, Bytes::len);
         let (before, after) = (bytes(change.before()), bytes(change.after()));
         return output
             .painted_line(paint.faint(format_args!("    binary: {before} B to {after} B")));

@@ -6,7 +6,8 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::{
-    Config, LayeredValue, Rollout, StepInfo, StepKind, explain_layers, split_layers,
+    Config, LayeredValue, Rollout, StepInfo, StepKind, empty_layer_warning, empty_layers,
+    explain_layers, split_layers,
 };
 use quorate_transfer::display_key;
 use quorate_types::Timestamp;
@@ -16,7 +17,9 @@ use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::output::Output;
-use super::config;
+use super::level::ReadLevel;
+use super::setting_history;
+use crate::cli::input;
 use crate::cli::output::table::table;
 use crate::value_json::put_bytes;
 
@@ -24,6 +27,10 @@ use crate::value_json::put_bytes;
 #[command(after_help = "Example:
   quorate config history app
   quorate config history app --limit 5 --output json
+  quorate config history app db/host
+
+With SETTING, or with its full key as PREFIX, lists the values that steps gave it. A value that was
+written in another way, such as by `put`, has no step number.
 
 Rollouts that were rolled back are listed without a step number; in JSON, as `failed_rollouts` of
 the step that they would have replaced.
@@ -31,9 +38,16 @@ Times are taken from the clock of the client that applied the step.")]
 pub(in crate::cli) struct HistoryArgs {
     /// Key prefix
     prefix: OsString,
-    /// Maximum number of steps to list, or 0 for all
+    /// List the values of this key, relative to the prefix
+    setting: Option<OsString>,
+    /// Maximum number of steps or values to list, or 0 for all
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     limit: usize,
+    /// Show the values of a setting that is a secret
+    #[arg(long)]
+    reveal: bool,
+    #[command(flatten)]
+    level: ReadLevel,
 }
 
 #[derive(Args, Debug)]
@@ -61,16 +75,28 @@ pub(in crate::cli) struct ShowArgs {
     /// Show the values of secrets
     #[arg(long)]
     reveal: bool,
+    #[command(flatten)]
+    level: ReadLevel,
 }
 
 pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let config = config(&client, &args.prefix)?;
+    let config = args.level.config(&client, &args.prefix)?;
+    let options = setting_history::Options { limit: args.limit, reveal: args.reveal };
+    if let Some(setting) = &args.setting {
+        let name = input::argument(setting);
+        return setting_history::print(&client, &config, &name, options, output).await;
+    }
     let steps = config.steps(args.limit).await?;
     let failed = config.failed_rollouts().await?;
     let failed_after = |step: u64| failed.iter().filter(move |it| it.step == step + 1);
     let is_from_start = args.limit == 0 || steps.len() < args.limit;
     if steps.is_empty() && failed.is_empty() {
+        let key = config.prefix().as_str().trim_end_matches('/');
+        if let Some((config, name)) = setting_history::enclosing(&client, &args.level, key).await {
+            return setting_history::print(&client, &config, name.as_bytes(), options, output)
+                .await;
+        }
         return Err(CliError::refused(
             Exit::NotFound,
             format!("nothing was applied under {:?}", config.prefix().as_str()),
@@ -101,7 +127,8 @@ fn time(step: &StepInfo) -> String {
     Timestamp::from_millis(step.time_ms).to_rfc3339()
 }
 
-fn row(step: &StepInfo) -> [String; 7] {
+/// The cells of a step: number, time, author, its three counts, and its purpose.
+pub(super) fn row(step: &StepInfo) -> [String; 7] {
     let rollback_note = match (step.kind, step.restored) {
         (StepKind::Apply, _) => String::new(),
         (StepKind::Rollback, Some(number)) => format!("[back to {number}] "),
@@ -129,7 +156,7 @@ fn failure_row(rollout: &Rollout) -> [String; 7] {
     ["-", &time, &rollout.author, "", "", "", &text].map(|cell| display_key(cell.as_bytes()))
 }
 
-fn step_json(step: &StepInfo) -> serde_json::Value {
+pub(super) fn step_json(step: &StepInfo) -> serde_json::Value {
     json!({
         "step": step.number, "kind": step.kind, "restored": step.restored,
         "author": step.author, "stated_author": step.stated_author,
@@ -165,7 +192,7 @@ pub(super) fn no_keys_error(config: &Config) -> CliError {
 
 pub(super) async fn show(args: ShowArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let config = config(&client, &args.prefix)?;
+    let config = args.level.config(&client, &args.prefix)?;
     let mut values = values(&config, args.step).await?;
     if !args.reveal {
         let secrets = client.secrets().await?;
@@ -201,11 +228,8 @@ fn show_layers(
     values: &BTreeMap<Bytes, Bytes>,
     mut output: Output,
 ) -> Result<(), CliError> {
-    let layers = split_layers(values, &args.layers);
-    if let Some((layer, _)) = layers.iter().find(|(_, values)| values.is_empty()) {
-        output.notice(&format!("the layer {layer:?} has no keys"));
-    }
-    for (key, explained) in &explain_layers(layers) {
+    warn_of_empty_layers(&output, values, &args.layers);
+    for (key, explained) in &explain_layers(split_layers(values, &args.layers)) {
         if output.is_json() {
             let mut object = layered_value_json(&explained.wins);
             put_bytes(&mut object, "key", key);
@@ -226,6 +250,16 @@ fn show_layers(
         }
     }
     output.flush()
+}
+
+pub(super) fn warn_of_empty_layers(
+    output: &Output,
+    values: &BTreeMap<Bytes, Bytes>,
+    layers: &[String],
+) {
+    for layer in empty_layers(values, layers) {
+        output.notice(&format!("warning: {}", empty_layer_warning(layer)));
+    }
 }
 
 fn layered_value_json(value: &LayeredValue) -> Map<String, serde_json::Value> {

@@ -11,6 +11,7 @@ use quorate_transfer::display_key;
 use quorate_types::parse_duration;
 
 use super::config;
+use super::level::ReadLevel;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
@@ -48,6 +49,8 @@ and the clients' live configuration. Drift lists the keys that were changed sinc
 pub(in crate::cli) struct StatusArgs {
     /// Key prefix
     prefix: OsString,
+    #[command(flatten)]
+    level: ReadLevel,
 }
 
 #[derive(Args, Debug)]
@@ -155,7 +158,7 @@ pub(super) async fn abort(args: AbortArgs, session: Session) -> Result<(), CliEr
 
 pub(super) async fn status(args: StatusArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let status = config(&client, &args.prefix)?.status().await?;
+    let status = args.level.config(&client, &args.prefix)?.status().await?;
     if output.is_json() {
         output.json(&status.to_json())?;
     } else {
@@ -185,7 +188,9 @@ fn print_status(output: &mut Output, status: &ConfigStatus) -> Result<(), CliErr
         } else {
             format!("failed: {}", report.detail)
         };
-        [name, &status.version_of(report), &health].map(|text| display_key(text.as_bytes()))
+        let (host, layers) = (ConfigStatus::host_of(name), report.layers.join(","));
+        [name.as_str(), host, &layers, &status.version_of(report), &health]
+            .map(|text| display_key(text.as_bytes()))
     });
-    output.line(table(&["instance", "version", "health"], rows))
+    output.line(table(&["instance", "host", "layers", "version", "health"], rows))
 }

@@ -1,4 +1,4 @@
-//! `quorate config diff`, `apply` and `rollback`: computing plans and applying them as steps.
+//! `quorate config apply` and `rollback`: computing plans and applying them as steps.
 
 use std::ffi::OsString;
 
@@ -8,29 +8,9 @@ use serde_json::{Map, Value, json};
 
 use super::super::confirm::ConfirmArgs;
 use super::super::error::CliError;
-use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::output::Output;
 use super::{BundleArgs, config, preview, rollout};
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:
-  quorate config diff app ./conf.d
-  quorate config diff app app.yaml --prune --exit-code
-
-`+` marks added keys, `~` changed keys and `-` removed keys. Keys that are not in the bundle are
-kept unless --prune is given. Nested maps in a document become paths: `db: {host: x}` is the key
-db/host. Scalars are stored as written, without quotes (YAML's `True` becomes true, and `~` null).
-Lists and empty maps are stored as one line of JSON.
-
-With --output json, prints one object per changed key.")]
-pub(in crate::cli) struct DiffArgs {
-    #[command(flatten)]
-    bundle: BundleArgs,
-    /// Exit with code 4 if there are differences
-    #[arg(long)]
-    exit_code: bool,
-}
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -108,19 +88,6 @@ struct StepArgs {
     /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
-}
-
-pub(super) async fn diff(args: DiffArgs, session: Session) -> Result<(), CliError> {
-    let Session { client, mut output } = session;
-    let config = config(&client, &args.bundle.prefix)?;
-    let plan = args.bundle.plan(&client, &config).await?;
-    output.outlive_reader();
-    preview::print(&mut output, &plan)?;
-    output.finish(if args.exit_code && !plan.is_empty() {
-        Err(CliError::Reported(Exit::Condition))
-    } else {
-        Ok(())
-    })
 }
 
 pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliError> {

@@ -63,6 +63,27 @@ pub fn split_layers(
     layers.iter().map(extract_layer).collect()
 }
 
+/// The effective values of a prefix with these layers, lowest precedence first. Without layers, they are `values`.
+pub fn merge_layers(values: &BTreeMap<Bytes, Bytes>, layers: &[String]) -> BTreeMap<Bytes, Bytes> {
+    if layers.is_empty() {
+        return values.clone();
+    }
+    let mut merged = BTreeMap::new();
+    merged.extend(split_layers(values, layers).into_iter().flat_map(|(_, values)| values));
+    merged
+}
+
+/// The layers that have no keys. Such a layer is valid, but its name may be misspelt.
+pub fn empty_layers<'a>(values: &BTreeMap<Bytes, Bytes>, layers: &'a [String]) -> Vec<&'a str> {
+    let split = split_layers(values, layers).into_iter().zip(layers);
+    split.filter(|((_, values), _)| values.is_empty()).map(|(_, name)| name.as_str()).collect()
+}
+
+/// The warning about one of the [`empty_layers`].
+pub fn empty_layer_warning(layer: &str) -> String {
+    format!("the layer {layer:?} has no keys; check its name")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -94,7 +115,10 @@ mod tests {
         let keys = ["base/a", "base", "based/b", "env/prod/a", "env/prod/d/e"];
         let values = keys.map(|key| (Bytes::from(key), Bytes::from("v")));
         let layers = ["base".to_owned(), "env/prod/".to_owned(), "none".to_owned()];
-        let split = split_layers(&values.into(), &layers);
+        let values = BTreeMap::from(values);
+        assert_eq!(empty_layers(&values, &layers), ["none"]);
+        assert_eq!(Vec::from_iter(merge_layers(&values, &layers).into_keys()), ["a", "d/e"]);
+        let split = split_layers(&values, &layers);
         let keys = |at: usize| split[at].1.keys().cloned().collect::<Vec<_>>();
         assert_eq!(keys(0), ["a"]);
         assert_eq!(keys(1), ["a", "d/e"]);

@@ -21,11 +21,15 @@ mod merge;
 mod plan;
 mod rollback;
 mod rollout;
+mod setting_history;
 mod step;
 mod store;
 
 pub use error::ConfigError;
-pub use layers::{Explained, LayeredValue, explain_layers, split_layers};
+pub use layers::{
+    Explained, LayeredValue, empty_layer_warning, empty_layers, explain_layers, merge_layers,
+    split_layers,
+};
 pub use layout::{ConfigPrefix, RESERVED};
 pub use live::{ConfigValues, InstanceReport, LiveConfig, LiveEvent, RestartTurn, Startup};
 pub use merge::{Conflict, Merged, Tree, merge_values};
@@ -34,6 +38,7 @@ pub use rollout::{
     ConfigStatus, Drift, DriverHost, DriverState, Instances, Rollout, RolloutDriver,
     RolloutOptions, RolloutSource, RolloutState, Stage,
 };
+pub use setting_history::SettingVersion;
 pub use step::{StepInfo, StepKind};
 pub use store::{Config, ConfigState, Stepped};
 

@@ -37,6 +37,7 @@ pub struct Config {
     pub(super) client: Client,
     pub(super) prefix: ConfigPrefix,
     pub(super) keep_steps: u64,
+    pub(super) ladder: Ladder,
 }
 
 /// A value and the revision that wrote it.
@@ -108,6 +109,7 @@ impl Client {
             client: self.clone(),
             prefix: ConfigPrefix::new(prefix)?,
             keep_steps: CONFIG_HISTORY_USUAL,
+            ladder: Level::Linearizable.into(),
         })
     }
 }
@@ -120,12 +122,23 @@ impl Config {
         Self { keep_steps: steps.max(CONFIG_HISTORY_MIN), ..self }
     }
 
+    /// Sets the levels of reads; by default they are linearizable. A step is always written linearizably, and is
+    /// rejected if its plan was made from outdated values.
+    #[must_use]
+    pub fn at_level(self, ladder: Ladder) -> Self {
+        Self { ladder, ..self }
+    }
+
+    pub(super) fn read_options(&self) -> ReadOptions {
+        ReadOptions { ladder: Some(self.ladder.clone()), ..ReadOptions::default() }
+    }
+
     /// The configuration's prefix.
     pub fn prefix(&self) -> &ConfigPrefix {
         &self.prefix
     }
 
-    /// Reads the whole configuration linearizably.
+    /// Reads the whole configuration.
     ///
     /// # Errors
     ///
@@ -150,7 +163,7 @@ impl Config {
         keys_only: bool,
     ) -> Result<BTreeMap<Bytes, StoredValue>, ConfigError> {
         let mut scan = ScanOptions::prefix(self.prefix.as_str().to_owned());
-        scan.read = linearizable();
+        scan.read = self.read_options();
         scan.keys_only = keys_only;
         let mut pages = Box::pin(self.client.scan_pages(scan));
         let mut entries = BTreeMap::new();
@@ -177,7 +190,7 @@ impl Config {
         };
         let mut bytes = 0;
         for (key, stored) in &mut state.entries {
-            match self.client.get_with(self.prefix.key(key), linearizable()).await {
+            match self.client.get_with(self.prefix.key(key), self.read_options()).await {
                 Ok(got) => stored.value = got.entry.map(|it| it.value).unwrap_or_default(),
                 Err(error) if is_key_missing(&error) => {
                     drop(state.unreadable.insert(key.clone(), error))
@@ -255,7 +268,7 @@ impl Config {
             reverse: true,
             keys_only: true,
             limit: u32::try_from(limit).unwrap_or(0).min(1000),
-            read: linearizable(),
+            read: self.read_options(),
             ..ScanOptions::prefix(self.prefix.steps_prefix())
         };
         let limit = if limit == 0 { usize::MAX } else { limit };
@@ -276,7 +289,7 @@ impl Config {
     /// in the record. Returns `None` if the step was deleted.
     #[boxed_future]
     async fn authenticated_step(&self, key: Bytes) -> Result<Option<StepInfo>, ConfigError> {
-        let found = self.client.history_with_authors(key.clone(), 1, linearizable()).await?;
+        let found = self.client.history_with_authors(key.clone(), 1, self.read_options()).await?;
         let Some(entry) = found.history.entries.first().filter(|version| !version.deleted) else {
             return Ok(None);
         };
@@ -475,7 +488,7 @@ impl Config {
     }
 
     async fn head(&self) -> Result<Option<Head>, ConfigError> {
-        let got = self.client.get_with(self.prefix.head_key(), linearizable());
+        let got = self.client.get_with(self.prefix.head_key(), self.read_options());
         let Some(entry) = got.await?.entry else {
             return Ok(None);
         };
@@ -491,7 +504,7 @@ impl Config {
 
     pub(super) async fn step_info(&self, number: u64) -> Result<StepInfo, ConfigError> {
         let key = self.prefix.step_key(number);
-        match self.client.get_with(key.clone(), linearizable()).await?.entry {
+        match self.client.get_with(key.clone(), self.read_options()).await?.entry {
             Some(entry) => parse_step(&entry.value, &key),
             None => Err(self.step_not_found(number, None)),
         }
@@ -536,7 +549,7 @@ impl Config {
             what: format!("content {name}"),
             problem: problem.to_owned(),
         };
-        let got = self.client.get_with(self.prefix.content_key(name), linearizable());
+        let got = self.client.get_with(self.prefix.content_key(name), self.read_options());
         let entry = got.await?.entry.ok_or_else(|| corrupt("not found"))?;
         let hash = hash_from_name(name);
         if !hash.is_empty() && content_hash(&entry.value) != hash {

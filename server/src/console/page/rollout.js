@@ -44,13 +44,15 @@ function instances(all) {
   const counts = new Map();
   for (const { version } of all) counts.set(version, (counts.get(version) ?? 0) + 1);
   const failedFirst = [...all].sort((one, other) => one.healthy - other.healthy || other.rollout - one.rollout || one.step - other.step);
-  const row = ({ name, version, healthy, detail }) => el("tr", {},
+  const row = ({ name, host, layers, version, healthy, detail }) => el("tr", {},
     el("th", { scope: "row" }, name),
+    el("td", {}, host),
+    el("td", {}, layers.join(", ")),
     el("td", {}, version),
     el("td", { class: !healthy && "wrong" }, healthy ? "healthy" : `failed: ${detail}`));
   return el("section", {}, el("h2", {}, "Instances"),
     el("p", { class: "delivered" }, [...counts].map(([version, count]) => `${count} on ${version}`).join(", ")),
-    truncatedTable("Instances", ["Instance", "Version", "Health"], failedFirst, row));
+    truncatedTable("Instances", ["Instance", "Host", "Layers", "Version", "Health"], failedFirst, row));
 }
 
 function drift(status) {

@@ -5,6 +5,7 @@ mod supervisor;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::{ConfigValues, Stage};
-use quorate_config::{is_unsafe_variable, variables};
+use quorate_config::{VariableError, is_unsafe_variable, variables};
+use quorate_platform::platform;
+use quorate_transfer::display_key;
 use quorate_types::parse_duration;
 
 use super::cached::{self, CachedArgs};
@@ -21,6 +24,9 @@ use crate::cli::global::Session;
 use crate::cli::job::{Job, JobOptions, KILL_AFTER, Leftovers};
 use crate::cli::output::Output;
 use crate::cli::{exit::Exit, input};
+
+const TOO_LARGE_HINT: &str =
+    "move large values out of the prefix, and write them to files with `quorate render`";
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -93,9 +99,10 @@ struct Version {
 pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), CliError> {
     let Session { client, output } = session;
     let startup = args.cached.read(&client, args.prefix(), &output).await?;
-    let version =
-        cached::convert(&startup, !args.restart, &output, |values| args.version(values, &output))
-            .await?;
+    let version = cached::convert(&startup, !args.restart, &output, async |values| {
+        args.version(values, &output)
+    })
+    .await?;
     if !args.restart {
         let (program, arguments) = args
             .command
@@ -105,9 +112,9 @@ pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), 
         args.set_environment(&mut command, &version.variables);
         // `exec` returns only on failure.
         let error = command.args(arguments).exec();
-        return Err(CliError::file("run", program.as_ref(), error));
+        return Err(args.explain_start(CliError::file("run", program.as_ref(), error), &version));
     }
-    let mut live = startup.follow(true);
+    let mut live = args.cached.follow(startup);
     live.announce_restarts();
     live.set_used_keys(&args.cached.source_keys(&args.prefix(), b""));
     let result = supervisor::run(&args, &mut live, version, &output).await;
@@ -130,8 +137,12 @@ impl ExecArgs {
         let merged = self.cached.merge_layers(values);
         let keys =
             merged.iter().filter(|(key, _)| !key.is_empty()).map(|(key, value)| (&key[..], value));
-        let mut variables = variables(keys, !self.no_upcase)
-            .map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))?;
+        let variables = variables(keys, !self.no_upcase, platform().variable_max_bytes());
+        let mut variables = variables.map_err(|error| {
+            let is_too_large = matches!(error, VariableError::TooLarge { .. });
+            let hint = if is_too_large { TOO_LARGE_HINT } else { "" };
+            CliError::refused(Exit::Failed, error.to_string(), hint)
+        })?;
         variables.retain(|name, value| {
             let is_omitted = is_unsafe_variable(name, value) && !self.allow_variable.contains(name);
             if is_omitted {
@@ -153,14 +164,33 @@ impl ExecArgs {
         command.envs(variables);
     }
 
-    fn start(&self, variables: &Variables) -> Result<Job, CliError> {
+    fn start(&self, version: &Version) -> Result<Job, CliError> {
         let options = JobOptions {
             leftovers: Leftovers::Terminate,
             grace: self.kill_after,
             heartbeat_timeout: None,
         };
-        Job::start(&self.command, options, |command| {
-            self.set_environment(command.as_std_mut(), variables);
-        })
+        let job = Job::start(&self.command, options, |command| {
+            self.set_environment(command.as_std_mut(), &version.variables);
+        });
+        job.map_err(|error| self.explain_start(error, version))
+    }
+
+    /// Names the largest key if the command could not start because its environment is too large.
+    fn explain_start(&self, error: CliError, version: &Version) -> CliError {
+        let is_too_large = matches!(&error, CliError::File { source, .. }
+            if source.kind() == ErrorKind::ArgumentListTooLong);
+        let merged = self.cached.merge_layers(&version.values);
+        let largest = merged.iter().max_by_key(|(_, value)| value.len());
+        let Some((name, value)) = largest.filter(|_| is_too_large) else {
+            return error;
+        };
+        let total: usize = merged.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let message = format!(
+            "the keys are too large for the environment: {total} bytes in all, of which {:?} has {}",
+            display_key(name),
+            value.len()
+        );
+        CliError::refused(Exit::Failed, message, TOO_LARGE_HINT)
     }
 }

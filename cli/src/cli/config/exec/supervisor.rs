@@ -95,7 +95,7 @@ impl Supervisor<'_> {
                     format!("the command exited with code {}", exit.code()),
                     exit_result(exit, None),
                 ),
-                Err(error) => ("the command failed to start".to_owned(), Err(error)),
+                Err(error) => (format!("the command failed to start: {error}"), Err(error)),
             };
             if !self.fail(&run, &reason) {
                 return result;
@@ -104,7 +104,7 @@ impl Supervisor<'_> {
     }
 
     async fn run_once(&mut self, run: &mut Run) -> Result<RunEnd, CliError> {
-        let mut job = self.args.start(&run.version.variables)?;
+        let mut job = self.args.start(&run.version)?;
         let mut changes = pin!(health::changes(self.args, run.version.variables.clone()));
         let mut waiting: Option<BoxFuture<'static, RestartTurn>> = None;
         loop {

@@ -1,7 +1,9 @@
 //! `quorate render`: renders a template from configuration keys and atomically replaces the output file.
 
+mod check;
 mod output_file;
 mod reload;
+mod shell;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,15 +17,16 @@ use quorate_config::render;
 use quorate_documents::into_text;
 use quorate_types::parse_duration;
 
+use self::check::CheckArgs;
 use self::output_file::OutputFile;
 use self::reload::Reloader;
+use self::shell::Shell;
 use super::cached::{self, CachedArgs};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
-use crate::cli::signal::ForwardedSignals;
 
 /// Maximum size of a template, in bytes.
 const TEMPLATE_MAX_BYTES: u64 = 4 << 20;
@@ -33,17 +36,18 @@ const SECRETS_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   quorate render nginx.conf.j2 nginx.conf --prefix app/
+  quorate render nginx.conf.j2 nginx.conf --prefix app/ --check 'nginx -t -c {}'
   quorate render nginx.conf.j2 nginx.conf --prefix app/ --on-change 'nginx -s reload'
 
 Templates use Jinja2 syntax: {{ get('app/db/host') }}, {{ get('app/db/port', '5432') }},
 {% for one in keys('app/backends/') %}{{ one.name }} {{ one.value }}{% endfor %}, and
 get('app/list')|fromjson. Keys must include the prefix. All values come from one snapshot.
 
-OUT is replaced atomically, and only if its content changes. If rendering fails, OUT is left
-unchanged. With --on-change, the command keeps running, renders again whenever a key with the
-prefix changes, and runs COMMAND with `sh -c` after each replacement. If COMMAND fails, OUT returns
-to the last content that worked. Failures are retried, also after a restart; one with a staged
-version rolls that version back.")]
+OUT is replaced atomically, and only if its content changes. If rendering or --check fails, OUT is
+left unchanged. With --on-change, the command keeps running, renders again whenever a key with the
+prefix changes or OUT is deleted, and runs COMMAND with `sh -c` after each replacement. If COMMAND
+fails, OUT returns to the last content that worked. Failures are retried, also after a restart; one
+with a staged version rolls that version back.")]
 pub(in crate::cli) struct RenderArgs {
     /// Template file
     template: PathBuf,
@@ -58,6 +62,11 @@ pub(in crate::cli) struct RenderArgs {
     /// Kill COMMAND and count it as failed after this long; 0s: never
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, requires = "on_change")]
     on_change_timeout: Duration,
+    /// Combine changes that follow a reload until none has arrived for this long, or for at most ten times as long
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration, requires = "on_change")]
+    debounce: Duration,
+    #[command(flatten)]
+    check: CheckArgs,
     /// Permissions of OUT in octal, such as 0600 [default: unchanged; a new file gets 0600 if it may
     /// hold a secret, and otherwise follows the umask]
     #[arg(long, value_name = "MODE", value_parser = parse_mode)]
@@ -84,8 +93,15 @@ pub(in crate::cli) async fn run(args: RenderArgs, session: Session) -> Result<()
     let Session { client, mut output } = session;
     let startup = args.cached.read(&client, args.prefix(), &output).await?;
     let follows = args.on_change.is_some();
-    let content =
-        cached::convert(&startup, !follows, &output, |values| args.content(values)).await?;
+    let mut shell = args.check.is_set().then(Shell::new).transpose()?;
+    let checked_content = async |values: &ConfigValues| {
+        let content = args.content(values)?;
+        if let Some(shell) = &mut shell {
+            args.check.run(shell, &args.out, &content.text).await?;
+        }
+        Ok::<_, CliError>(content)
+    };
+    let content = cached::convert(&startup, !follows, &output, checked_content).await?;
     let mut file = OutputFile::open(&args.out, args.mode, follows);
     let online_client = startup.receipt.cached_age.is_none().then_some(&client);
     let replaced = args.write(&mut file, &content, online_client, &output).await?;
@@ -95,10 +111,11 @@ pub(in crate::cli) async fn run(args: RenderArgs, session: Session) -> Result<()
         }
         return print_result(&mut output, &args.out, replaced);
     };
-    let signals = ForwardedSignals::for_command()?;
+    let shell = shell.map_or_else(Shell::new, Ok)?;
     print_result(&mut output, &args.out, replaced)?;
-    let live = startup.follow(true);
-    Reloader { args: &args, command, client, output, signals, live, file, has_warned: false }
+    let live = args.cached.follow(startup);
+    let (has_warned, reloaded_at) = (false, None);
+    Reloader { args: &args, command, client, output, shell, live, file, has_warned, reloaded_at }
         .run()
         .await
 }

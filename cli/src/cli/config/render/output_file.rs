@@ -23,6 +23,10 @@ pub(super) struct OutputFile {
     marker_path: Option<PathBuf>,
     /// The marker's content, while a reload is pending.
     marker: Option<Vec<u8>>,
+    /// The content that the file was last given.
+    text: Option<Vec<u8>>,
+    /// The mode that the file was last seen with. It gets that mode again after it was deleted.
+    last_mode: Option<Permissions>,
 }
 
 impl OutputFile {
@@ -38,12 +42,14 @@ impl OutputFile {
             mode: mode.map(Permissions::from_mode),
             marker: marker_path.as_ref().and_then(|path| fs::read(path).ok()),
             marker_path,
+            text: None,
+            last_mode: None,
         }
     }
 
     /// Whether the next replacement creates the file, and `--mode` does not set its mode.
     pub(super) fn needs_mode(&self) -> bool {
-        self.mode.is_none() && !self.path.exists()
+        self.mode.is_none() && self.last_mode.is_none() && !self.path.exists()
     }
 
     /// Sets the file's mode and content. Returns whether the content changed.
@@ -51,6 +57,31 @@ impl OutputFile {
     /// Without `--mode`, an existing file keeps its mode. A new one follows the umask if `is_public`, and is
     /// private otherwise.
     pub(super) fn replace(&mut self, text: &[u8], is_public: bool) -> Result<bool, CliError> {
+        let is_replaced = self.write(text, is_public)?;
+        self.text = Some(text.to_vec());
+        self.record_mode();
+        Ok(is_replaced)
+    }
+
+    /// Writes the last content again if the file has been deleted, and returns whether it did.
+    pub(super) fn restore_if_deleted(&mut self) -> Result<bool, CliError> {
+        self.record_mode();
+        match &self.text {
+            Some(text) if !self.path.exists() => {
+                let text = text.clone();
+                self.write(&text, false)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    fn record_mode(&mut self) {
+        if let Ok(file) = fs::metadata(&self.path) {
+            self.last_mode = Some(file.permissions());
+        }
+    }
+
+    fn write(&mut self, text: &[u8], is_public: bool) -> Result<bool, CliError> {
         let failed = |error| CliError::file("write", &self.path, error);
         let mut old = None;
         if self.path.is_file() {
@@ -63,14 +94,16 @@ impl OutputFile {
             return Ok(false);
         }
         if self.marker.is_none() {
-            let marker = old.map_or_else(Vec::new, |old| [MARKER_HEADER, &old].concat());
+            let loaded = old.or_else(|| self.text.clone());
+            let marker = loaded.map_or_else(Vec::new, |old| [MARKER_HEADER, &old].concat());
             if let Some(path) = &self.marker_path {
                 write_private_file(path, &marker)?;
             }
             self.marker = Some(marker);
         }
-        if is_public || self.mode.is_some() {
-            atomic_file::replace(&self.path, text, self.mode.clone()).map_err(failed)?;
+        let mode = self.mode.clone().or_else(|| self.last_mode.clone());
+        if is_public || mode.is_some() {
+            atomic_file::replace(&self.path, text, mode).map_err(failed)?;
         } else {
             write_private_file(&self.path, text)?;
         }

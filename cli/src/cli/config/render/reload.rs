@@ -6,27 +6,25 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_client::config::{ConfigValues, LiveConfig, LiveEvent};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::RenderArgs;
 use super::output_file::OutputFile;
+use super::shell::Shell;
+use super::{Content, RenderArgs};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
-use crate::cli::job::{Job, JobOptions, Leftovers};
 use crate::cli::output::Output;
-use crate::cli::signal::{ForwardedSignals, is_termination};
+use crate::cli::signal::is_termination;
 
 /// The delay before a failed delivery is retried. It doubles from the minimum to the maximum.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The maximum while the previous content works, because each attempt can disturb the program.
 const REJECTED_RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
-/// The --on-change command exits with this process, but servers that it starts keep running.
-const JOB_OPTIONS: JobOptions = JobOptions {
-    leftovers: Leftovers::Keep,
-    grace: Duration::from_secs(10),
-    heartbeat_timeout: None,
-};
+/// Continuous changes delay a delivery by at most this many times `--debounce`.
+const DEBOUNCES_MAX: u32 = 10;
+/// The interval at which a deleted output file is noticed.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why this process exits.
 enum Stop {
@@ -39,11 +37,13 @@ pub(super) struct Reloader<'a> {
     pub command: &'a OsString,
     pub client: Client,
     pub output: Output,
-    pub signals: ForwardedSignals,
+    pub shell: Shell,
     pub live: LiveConfig,
     pub file: OutputFile,
     /// Whether the warning about a world-readable secret was printed.
     pub has_warned: bool,
+    /// When the command last ended.
+    pub reloaded_at: Option<Instant>,
 }
 
 impl Reloader<'_> {
@@ -61,17 +61,32 @@ impl Reloader<'_> {
         let mut delay = RETRY_DELAY_MIN;
         loop {
             let values = self.live.current();
+            let is_staged = self.live.is_staged(&values);
             let delay_max = self.deliver(&values).await?;
             delay = delay.min(delay_max.unwrap_or(RETRY_DELAY_MIN));
             let mut retry = pin!(sleep(delay));
             delay = loop {
                 tokio::select! {
                     event = self.live.next() => match event {
-                        LiveEvent::Changed(_) => break RETRY_DELAY_MIN,
+                        // The withdrawal of staged values is urgent.
+                        LiveEvent::Changed(_) if is_staged => break RETRY_DELAY_MIN,
+                        LiveEvent::Changed(values) => {
+                            self.debounce(values).await?;
+                            break RETRY_DELAY_MIN;
+                        }
                         LiveEvent::Warning(warning) => self.output.notice(&format!("warning: {warning}")),
                     },
                     () = &mut retry, if delay_max.is_some() => break delay * 2,
-                    signal = self.signals.next() => {
+                    () = sleep(FILE_POLL_INTERVAL) => match self.file.restore_if_deleted() {
+                        Ok(true) => {
+                            self.output.notice(&format!("{} was deleted; wrote it again", self.args.out.display()));
+                            break delay;
+                        }
+                        // A delivery reports the error, and is then retried.
+                        Err(_) if delay_max.is_none() => break delay,
+                        Ok(false) | Err(_) => {}
+                    },
+                    signal = self.shell.signals.next() => {
                         if is_termination(signal) {
                             return Ok(());
                         }
@@ -82,24 +97,53 @@ impl Reloader<'_> {
         }
     }
 
+    /// Waits for the end of a burst of changes. A change after a quiet period, or by a rollout, does not wait.
+    async fn debounce(&mut self, mut values: ConfigValues) -> Result<(), Stop> {
+        let quiet = self.args.debounce;
+        if self.reloaded_at.is_none_or(|at| at.elapsed() >= quiet) {
+            return Ok(());
+        }
+        let (started_at, mut changed_at) = (Instant::now(), Instant::now());
+        while !self.live.is_staged(&values) {
+            tokio::select! {
+                event = self.live.next() => match event {
+                    LiveEvent::Changed(newer) => (values, changed_at) = (newer, Instant::now()),
+                    LiveEvent::Warning(warning) => self.output.notice(&format!("warning: {warning}")),
+                },
+                () = sleep_until((changed_at + quiet).min(started_at + quiet * DEBOUNCES_MAX)) => break,
+                signal = self.shell.signals.next() => {
+                    return if is_termination(signal) { Err(Stop::Signal) } else { Ok(()) };
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Renders and checks a version, and writes it. An error comes with the reason to report, because the error
+    /// itself may quote a secret value.
+    async fn write_version(
+        &mut self,
+        values: &ConfigValues,
+    ) -> Result<Content, (CliError, &'static str)> {
+        let unwritten = |error| (error, "failed to render or write the file");
+        let content = self.args.content(values).map_err(unwritten)?;
+        let checked = self.args.check.run(&mut self.shell, &self.args.out, &content.text).await;
+        checked.map_err(|error| (error, "the new file failed its check"))?;
+        let client = Some(&self.client);
+        self.args.write(&mut self.file, &content, client, &self.output).await.map_err(unwritten)?;
+        Ok(content)
+    }
+
     /// Writes, reloads and reports one version. After a failure, returns the maximum delay before a retry.
     async fn deliver(&mut self, values: &ConfigValues) -> Result<Option<Duration>, Stop> {
-        let written = match self.args.content(values) {
-            Ok(content) => {
-                let client = Some(&self.client);
-                let written = self.args.write(&mut self.file, &content, client, &self.output).await;
-                written.map(|_| content)
-            }
-            Err(error) => Err(error),
-        };
-        let content = match written {
+        let content = match self.write_version(values).await {
             Ok(content) => content,
-            Err(error) => {
+            Err(_) if self.shell.termination.is_some() => return Err(Stop::Signal),
+            Err((error, reason)) => {
                 self.output.notice(&format!("{} is unchanged: {error}", self.args.out.display()));
                 // Any key may fix the template.
                 self.live.set_used_keys(&[]);
-                // The error itself may quote a secret value.
-                self.live.report(values, Err("failed to render or write the file"));
+                self.live.report(values, Err(reason));
                 // The file may hold an earlier version that has not been loaded yet.
                 self.reload().await?;
                 return Ok(Some(RETRY_DELAY_MAX));
@@ -140,8 +184,7 @@ impl Reloader<'_> {
         Ok(true)
     }
 
-    /// Returns whether the file was replaced. If it has been deleted, the new one is private, because the keys of
-    /// earlier content are unknown.
+    /// Returns whether the file was replaced.
     fn write(&mut self, text: &[u8]) -> bool {
         self.file.replace(text, false).unwrap_or_else(|error| {
             self.output.notice(&format!("warning: {error}"));
@@ -169,30 +212,10 @@ impl Reloader<'_> {
         Ok(Some(failure))
     }
 
-    /// Runs the command, and forwards signals to it. Returns `None` if it timed out.
+    /// Returns the command's exit code, or `None` if it timed out.
     async fn run_command(&mut self) -> Result<Option<Exit>, Stop> {
-        let shell = ["sh".into(), "-c".into(), self.command.clone()];
-        let mut job = Job::start(&shell, JOB_OPTIONS, |_| ()).map_err(Stop::Error)?;
-        let timeout = self.args.on_change_timeout;
-        let mut expired = pin!(sleep(timeout));
-        let mut is_stopping = false;
-        let exit = loop {
-            tokio::select! {
-                biased;
-                signal = self.signals.next() => {
-                    job.forward_signal(signal);
-                    if is_termination(signal) {
-                        is_stopping = true;
-                        job.kill_after_grace();
-                    }
-                }
-                exit = job.wait() => break Some(exit.map_err(Stop::Error)?),
-                () = &mut expired, if !timeout.is_zero() => {
-                    job.kill().await;
-                    break None;
-                }
-            }
-        };
-        if is_stopping { Err(Stop::Signal) } else { Ok(exit) }
+        let exit = self.shell.run(self.command, None, self.args.on_change_timeout).await;
+        self.reloaded_at = Some(Instant::now());
+        if self.shell.termination.is_some() { Err(Stop::Signal) } else { exit.map_err(Stop::Error) }
     }
 }

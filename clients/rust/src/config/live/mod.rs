@@ -8,6 +8,7 @@ mod pacing;
 mod refresh;
 mod reporter;
 mod saver;
+mod stack;
 mod startup;
 mod state;
 mod versions;
@@ -25,11 +26,13 @@ use tokio::task::JoinSet;
 
 pub use self::pacing::RestartTurn;
 use self::saver::CopyFile;
+use self::stack::LayerStack;
 pub use self::startup::Startup;
 pub use self::state::InstanceReport;
 use self::state::InstanceState;
 use self::versions::{Version, Versions};
 use super::Stage;
+use super::layers::empty_layer_warning;
 use super::layout::{ConfigPrefix, RESERVED};
 use crate::cached::{Cached, CachedError, CachedLadder, CachedOptions, CachedState};
 use crate::client::Client;
@@ -49,7 +52,8 @@ pub type ConfigValues = Arc<BTreeMap<Bytes, Bytes>>;
 pub enum LiveEvent {
     /// The program should switch to these values, and then [report](LiveConfig::report) the result.
     Changed(ConfigValues),
-    /// Reading, saving or reporting has failed, and is being retried; or the prefix was empty at startup.
+    /// Reading, saving or reporting has failed, and is being retried; the prefix was empty at startup; or a
+    /// layer has no keys.
     Warning(String),
 }
 
@@ -72,6 +76,7 @@ struct Shared {
     report_lock: tokio::sync::Mutex<()>,
     /// The prefix under which the instance reports.
     bundle: Option<ConfigPrefix>,
+    layers: LayerStack,
     copy: Option<parking_lot::Mutex<CopyFile>>,
     warnings: mpsc::Sender<String>,
 }
@@ -97,15 +102,39 @@ impl Client {
         cache_dir: Option<PathBuf>,
         ladder: CachedLadder,
     ) -> Result<LiveConfig, CachedError> {
-        let prefix = ConfigPrefix::new(prefix).map_err(ClientError::from)?.key(b"");
-        let cached = self.cached(CachedOptions { prefix, folder: cache_dir }).await?;
-        let name = cached.prefix().escape_ascii().to_string();
-        let live = Startup::read(cached, ladder, |_| ()).await?.follow(false);
-        if live.delivered.is_empty() {
-            live.shared.warn(format!(
+        self.live_config_with_layers(prefix, &[], cache_dir, ladder).await
+    }
+
+    /// Like [`live_config`](Self::live_config), but merges the sub-prefixes `layers`: each name takes its value from
+    /// the last layer that has it. Changes of other keys cause no event, and their rollouts skip this instance.
+    ///
+    /// # Errors
+    ///
+    /// See [`CachedError`].
+    pub async fn live_config_with_layers(
+        &self,
+        prefix: &str,
+        layers: &[&str],
+        cache_dir: Option<PathBuf>,
+        ladder: CachedLadder,
+    ) -> Result<LiveConfig, CachedError> {
+        let prefix = ConfigPrefix::new(prefix).map_err(ClientError::from)?;
+        let options = CachedOptions { prefix: prefix.key(b""), folder: cache_dir };
+        let startup = Startup::read(self.cached(options).await?, ladder, |_| ()).await?;
+        let names = layers.iter().map(|layer| (*layer).to_owned()).collect();
+        let stack = LayerStack { names, is_merged_by_program: false };
+        let mut warnings: Vec<_> =
+            stack.empty(startup.values()).iter().map(|layer| empty_layer_warning(layer)).collect();
+        if startup.values().is_empty() {
+            let name = prefix.as_str();
+            warnings = vec![format!(
                 "the prefix `{name}` is empty; check the prefix, the keyspace and the endpoints"
-            ));
+            )];
         }
+        let live = startup.start(stack, false);
+        warnings.into_iter().for_each(|warning| live.shared.warn(warning));
+        let dirs = layers.iter().map(|layer| format!("{}/", layer.trim_end_matches('/')));
+        live.set_used_keys(&Vec::from_iter(dirs.map(|dir| prefix.key(dir.as_bytes()))));
         Ok(live)
     }
 }
@@ -128,10 +157,17 @@ impl LiveConfig {
     pub fn start(cached: Cached, ladder: CachedLadder, first: ConfigValues) -> Self {
         cached.use_for_instance();
         let applied = Version { values: first, snapshot: cached.snapshot() };
-        Self::spawn(cached, ladder, InstanceState::new(Versions::new(applied, None), false))
+        let state = InstanceState::new(Versions::new(applied, None), false);
+        Self::spawn(cached, ladder, state, LayerStack::default())
     }
 
-    fn spawn(mut cached: Cached, ladder: CachedLadder, state: InstanceState) -> Self {
+    fn spawn(
+        mut cached: Cached,
+        ladder: CachedLadder,
+        mut state: InstanceState,
+        layers: LayerStack,
+    ) -> Self {
+        state.layers = layers.reported();
         let (sender, warnings) = mpsc::channel(WARNINGS_MAX);
         let first = Arc::clone(state.current());
         let copy = cached.path().map(|path| CopyFile {
@@ -147,15 +183,17 @@ impl LiveConfig {
             latest_report: parking_lot::Mutex::new(None),
             report_lock: tokio::sync::Mutex::new(()),
             bundle: bundle_of(cached.prefix()),
+            layers,
             copy: copy.map(parking_lot::Mutex::new),
             warnings: sender,
         });
+        let empty_layers = shared.layers.empty(&cached.version().values);
         cached.follow();
         let mut tasks = JoinSet::new();
         if let Some(bundle) = &shared.bundle {
             tasks.spawn(reporter::run(Arc::clone(&shared), bundle.instance_key(&shared.name)));
         }
-        tasks.spawn(refresh::run(Arc::clone(&shared), cached, ladder));
+        tasks.spawn(refresh::run(Arc::clone(&shared), cached, ladder, empty_layers));
         if shared.copy.is_some() {
             tasks.spawn(saver::run(Arc::clone(&shared)));
         }

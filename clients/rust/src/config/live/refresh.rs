@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::state::Assignment;
 use super::{ConfigValues, Shared, retry_delay};
 use crate::cached::{CACHED_MAX_BYTES, Cached, CachedError, CachedLadder, REPLACED};
+use crate::config::layers::empty_layer_warning;
 use crate::config::layout::{ConfigPrefix, STAGED_DELETE, STAGED_PUT};
 use crate::config::store::linearizable;
 use crate::error::ClientError;
@@ -47,10 +48,17 @@ struct Refresher<'a> {
     is_outdated: bool,
     /// The assignment is not read before this time.
     paused_until: Instant,
+    /// The layers that had no keys at the last read. The program has been warned about them.
+    empty_layers: Vec<String>,
 }
 
 /// Refreshes until the task is aborted.
-pub(super) async fn run(shared: Arc<Shared>, cached: Cached, ladder: CachedLadder) {
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    cached: Cached,
+    ladder: CachedLadder,
+    empty_layers: Vec<String>,
+) {
     let (shared, bundle, rollout_changed) = (&*shared, shared.bundle.as_ref(), Notify::new());
     let refresher = Refresher {
         shared,
@@ -59,6 +67,7 @@ pub(super) async fn run(shared: Arc<Shared>, cached: Cached, ladder: CachedLadde
         bundle,
         is_outdated: true,
         paused_until: Instant::now(),
+        empty_layers,
     };
     tokio::join!(refresher.run(&rollout_changed), watch_rollout(shared, bundle, &rollout_changed));
 }
@@ -128,7 +137,7 @@ impl Refresher<'_> {
         {
             self.cached.update(&self.ladder).await?
         } else {
-            let latest = self.cached.version();
+            let latest = self.shared.layers.version(self.cached.version());
             self.shared.state.send_modify(|state| state.confirm(latest));
             return Ok(());
         };
@@ -147,6 +156,12 @@ impl Refresher<'_> {
                 return Ok(());
             }
         }
+        let layers = &self.shared.layers;
+        let was_empty = std::mem::replace(&mut self.empty_layers, layers.empty(&applied.values));
+        for layer in self.empty_layers.iter().filter(|layer| !was_empty.contains(layer)) {
+            self.shared.warn(empty_layer_warning(layer));
+        }
+        let (applied, staged) = (layers.version(applied), staged.map(|it| layers.values(it)));
         self.shared.state.send_modify(|state| state.update(assignment, applied, staged));
         self.is_outdated = false;
         Ok(())

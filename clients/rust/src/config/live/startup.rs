@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_types::chain;
 use quorate_types::config_keys::RESTORING_METADATA;
 
+use super::stack::LayerStack;
 use super::state::{AWAITS_RESTORE, InstanceState};
 use super::versions::{Version, Versions};
 use super::{ConfigValues, LiveConfig, bundle_of};
@@ -99,10 +100,17 @@ impl Startup {
         }
     }
 
-    /// Starts to follow the prefix. A supervisor reports on every version, and decides when to fall back.
-    pub fn follow(self, is_supervisor: bool) -> LiveConfig {
-        let state = InstanceState::new(self.versions, is_supervisor);
-        LiveConfig::spawn(self.cached, self.ladder, state)
+    /// Starts to follow the prefix as a supervisor, which reports on every version, decides when to fall back, and
+    /// merges `layers` itself.
+    pub fn supervise(self, layers: &[String]) -> LiveConfig {
+        self.start(LayerStack { names: layers.to_vec(), is_merged_by_program: true }, true)
+    }
+
+    pub(super) fn start(self, layers: LayerStack, is_supervisor: bool) -> LiveConfig {
+        let copy = self.versions.good.map(|copy| layers.version(copy));
+        let versions = Versions::new(layers.version(self.versions.applied), copy);
+        let state = InstanceState::new(versions, is_supervisor);
+        LiveConfig::spawn(self.cached, self.ladder, state, layers)
     }
 }
 

@@ -30,6 +30,9 @@ pub struct InstanceReport {
     /// Prefixes of the names that the program uses. Empty if it may use any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uses: Vec<String>,
+    /// The layers that the program merges, lowest precedence first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<String>,
     /// Whether the instance restarts its program for each version, taking turns with others.
     pub restarts: bool,
     /// Whether the instance has shut down in an orderly way during a rollout.
@@ -79,6 +82,8 @@ pub(super) struct InstanceState {
     pub awaits_restore: bool,
     /// See [`InstanceReport::uses`].
     pub uses: Vec<String>,
+    /// See [`InstanceReport::layers`].
+    pub layers: Vec<String>,
     /// See [`InstanceReport::restarts`].
     pub restarts: bool,
 }
@@ -200,6 +205,7 @@ impl InstanceState {
             healthy: failure.is_none(),
             detail: failure.unwrap_or_default().to_owned(),
             uses: self.uses.clone(),
+            layers: self.layers.clone(),
             restarts: self.restarts,
             stopped: false,
         })

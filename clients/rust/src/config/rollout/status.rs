@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 
 use super::{Rollout, RolloutState};
 use crate::config::layout::{content_hash, hash_from_name};
-use crate::config::store::linearizable;
 use crate::config::{Config, ConfigError, InstanceReport};
 use crate::options::ScanOptions;
 use crate::response::Entry;
@@ -69,6 +68,11 @@ impl ConfigStatus {
         }
     }
 
+    /// The host of an instance, which precedes the random suffix of its name.
+    pub fn host_of(name: &str) -> &str {
+        name.rsplit_once('-').map_or(name, |(host, _)| host)
+    }
+
     /// The JSON form that the command line and the console use.
     pub fn to_json(&self) -> Value {
         let drift = self.drift.iter().map(
@@ -78,6 +82,7 @@ impl ConfigStatus {
             json!({
                 "name": name, "version": self.version_of(report), "step": report.step,
                 "rollout": report.rollout, "healthy": report.healthy, "detail": report.detail,
+                "host": Self::host_of(name), "layers": report.layers,
             })
         });
         json!({
@@ -183,7 +188,7 @@ impl Config {
     pub(super) async fn stored_rollout(
         &self,
     ) -> Result<Option<(Option<Rollout>, Revision)>, ConfigError> {
-        let got = self.client.get_with(self.prefix.rollout_key(), linearizable()).await?;
+        let got = self.client.get_with(self.prefix.rollout_key(), self.read_options()).await?;
         Ok(got.entry.map(|entry| (serde_json::from_slice(&entry.value).ok(), entry.revision)))
     }
 
@@ -219,7 +224,7 @@ impl Config {
         keys_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, ConfigError> {
-        let scan = ScanOptions { read: linearizable(), ..ScanOptions::prefix(dir.clone()) };
+        let scan = ScanOptions { read: self.read_options(), ..ScanOptions::prefix(dir.clone()) };
         let mut scan = Box::pin(self.client.scan_all(scan));
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while let Some(entry) = scan.try_next().await? {
