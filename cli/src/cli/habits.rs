@@ -33,6 +33,7 @@ pub(super) const TIPS: &[(&str, &str)] = &[
     ("mset, multi, txn -i, txn --interactive, txn <file>", "`quorate txn FILE` runs a transaction from JSON, and `-` reads standard input; its `--help` has an example"),
     ("kv delete, unlink, delete --prefix, delete --recursive, delete -r", "`quorate delete KEY` deletes a key, and `quorate delete --prefix PREFIX` all keys with a prefix"),
     ("delete --from-key, delete --range", "`quorate delete` takes single keys or `--prefix PREFIX`, but no range"),
+    ("copy, rename, renamenx, move", "`quorate cp` and `quorate mv` copy and move keys within a keyspace; `--force` overwrites"),
     ("flushdb, flushall", "`quorate delete --prefix ''` deletes all keys of one keyspace"),
     ("kv", "the commands for keys have no `kv`: `quorate get`, `put`, `delete` and `scan`"),
     // Counters, sets and maps.

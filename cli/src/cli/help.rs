@@ -11,7 +11,7 @@ use super::version::VERSION;
 #[rustfmt::skip]
 const GROUPS: [(&str, &[&str]); 10] = [
     ("Run", &["dev", "server"]),
-    ("Keys", &["put", "get", "delete", "scan", "ls", "cas", "touch", "txn", "history", "watch", "outcome"]),
+    ("Keys", &["put", "get", "delete", "cp", "mv", "scan", "ls", "cas", "touch", "txn", "history", "watch", "outcome"]),
     ("Conflicts and CRDTs", &["incr", "set-add", "set-remove", "map-put", "map-remove", "resolve", "await"]),
     ("Keyspaces and queries", &["keyspace", "index", "query", "sql"]),
     ("Configuration and coordination", &["config", "exec", "render", "flag", "lease", "lock", "elect"]),

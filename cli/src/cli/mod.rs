@@ -44,8 +44,8 @@ pub use error::CliError;
 use exit::Exit;
 use global::GlobalArgs;
 use kv::{
-    cas, converge, delete, feed, get, history, index, lease, lock, outcome, put, query, resolve,
-    scan, sql, touch, transfer, txn, update, watch,
+    cas, converge, copy, delete, feed, get, history, index, lease, lock, outcome, put, query,
+    resolve, scan, sql, touch, transfer, txn, update, watch,
 };
 use verify::{bench, jepsen, simulate};
 
@@ -89,6 +89,12 @@ enum Command {
     /// Delete keys, or all keys with a prefix
     #[command(aliases = ["del", "rm"])]
     Delete(delete::DeleteArgs),
+    /// Copy a key, or all keys with a prefix, atomically
+    #[command(after_help = copy::EXAMPLE)]
+    Cp(copy::CopyArgs),
+    /// Move a key, or all keys with a prefix, atomically
+    #[command(after_help = copy::EXAMPLE)]
+    Mv(copy::CopyArgs),
     /// List keys and values with a prefix, in key order
     Scan(scan::ScanArgs),
     /// List the keys and sub-prefixes one level below a prefix
@@ -376,6 +382,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Put(args) => put::run(args, global.session()?).await,
         Command::Get(args) => get::run(args, global.session()?).await,
         Command::Delete(args) => delete::run(args, global.session()?).await,
+        Command::Cp(args) => copy::run(args, false, global.session()?).await,
+        Command::Mv(args) => copy::run(args, true, global.session()?).await,
         Command::Query(args) => query::run(args, global.session()?).await,
         Command::Index(command) => index::run(command, global.session()?).await,
         Command::Scan(args) => scan::run(args, global.session()?).await,

@@ -267,6 +267,7 @@ pub mod config;
 #[doc(hidden)]
 pub mod connection;
 mod connections;
+mod copy;
 mod detours;
 mod endpoints;
 mod environment;
@@ -322,6 +323,7 @@ pub use admin::{Admin, KeyspaceChange, Upkeep};
 pub use alter::MaintenanceChange;
 pub use auth_channel::InProcess;
 pub use client::Client;
+pub use copy::{COPY_KEYS_MAX, COPY_MAX_BYTES, Copied, CopyError, CopyOptions};
 pub use environment::{Simulation, simulate_in_thread};
 pub use error::{ClientError, Fate, FieldViolation, LostError, ServerError};
 pub use indexes::IndexOptions;

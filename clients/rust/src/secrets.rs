@@ -181,7 +181,7 @@ impl Client {
     }
 
     #[boxed_future]
-    async fn keyspace_options(&self) -> Result<v1::KeyspaceOptions, ClientError> {
+    pub(crate) async fn keyspace_options(&self) -> Result<v1::KeyspaceOptions, ClientError> {
         let keyspace = self.admin().keyspace(self.keyspace_name()).await?;
         Ok(keyspace.and_then(|keyspace| keyspace.options).unwrap_or_default())
     }

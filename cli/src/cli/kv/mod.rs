@@ -4,6 +4,7 @@ pub(super) mod cas;
 mod consistency;
 mod context;
 pub(super) mod converge;
+pub(super) mod copy;
 pub(super) mod delete;
 mod edit;
 pub(super) mod feed;
