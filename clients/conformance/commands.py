@@ -29,7 +29,7 @@ class CommandDriver(Driver):
         self._options += [f"--timeout={timeout_ms}ms"]
         self._options += [f"--access-token-file={token_file}"] if token_file else []
 
-    def _follow(self, key, cache_dir, max_age_ms):
+    def _follow(self, key, cache_dir, max_age_ms, layers):
         for name in ("out", ".out.reload", "values"):
             (self._dir / name).unlink(missing_ok=True)
         (self._dir / "template").write_text(TEMPLATE.replace("PREFIX", key))
@@ -39,6 +39,7 @@ class CommandDriver(Driver):
             f"--cache={cache_dir}",
             f"--level=linearizable > cached:{max_age_ms}ms",
         ]
+        command += [f"--layers={layer}" for layer in layers]
         command += {
             "exec": ["--restart", "--pristine", "--no-upcase", "--", "sh", "-c", PROGRAM],
             "render": ["template", "out", "--on-change", LOAD],

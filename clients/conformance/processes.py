@@ -172,8 +172,9 @@ class Driver:
             options |= {"certs_dir": str(cluster.ca_only), "token": cluster.token}
         self("connect", **{**options, "timeout_ms": REQUEST_TIMEOUT_MS, **overrides})
 
-    def follow(self, prefix, cache_dir, max_age_ms=3_600_000, keyspace=KEYSPACE):
-        self("follow", keyspace, key=prefix, cache_dir=str(cache_dir / self.name), max_age_ms=max_age_ms)
+    def follow(self, prefix, cache_dir, max_age_ms=3_600_000, keyspace=KEYSPACE, layers=()):
+        cache_dir = str(cache_dir / self.name)
+        self("follow", keyspace, key=prefix, cache_dir=cache_dir, max_age_ms=max_age_ms, layers=layers)
 
     def expect(self, op, expected, **arguments):
         """Waits until a command returns `expected`."""

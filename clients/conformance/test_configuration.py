@@ -75,6 +75,21 @@ def test_instances_follow_the_rollout_protocol(cluster, root, drivers, tmp_path)
     eventually(lambda: list(root.scan(f"{bundle.dir}instance/")), [])
 
 
+def test_staged_values_are_merged_with_the_other_layers(cluster, root, drivers, tmp_path):
+    bundle = Bundle(cluster, root, "stacked")
+    bundle.apply({"base": {"db": "local", "log": "info"}, "prod": {"db": "prod", "log": "warn"}})
+    concurrently(lambda driver: driver.follow(bundle.prefix, tmp_path, layers=["base", "prod"]), drivers)
+    staged = {"put/base/db": "hidden", "delete/prod/log": "", "put/staging/reject": "yes"}
+    for key, value in staged.items():
+        root.put(f"{bundle.dir}staged/1/{key}", value)
+    record = {"id": 1, "round": 1, "selected": [driver("instance") for driver in drivers]}
+    root.put(f"{bundle.dir}rollout", json.dumps(record))
+    bundle.expect_reports(drivers, rollout=1, healthy=True)
+    for driver in drivers:
+        assert driver("values") == {"db": "prod", "log": "info"}
+        driver("unfollow")
+
+
 def copies(directory):
     found = [*directory.glob("*/*.config"), *directory.glob("*/*.copy")]
     assert found

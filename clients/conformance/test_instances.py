@@ -21,17 +21,17 @@ class Fleet:
     def each(self, work):
         concurrently(work, self.instances)
 
-    def start(self, prefix, keyspace=KEYSPACE):
-        self._prefix, self._keyspace = prefix, keyspace
+    def start(self, prefix, keyspace=KEYSPACE, layers=()):
+        self._prefix, self._keyspace, self._layers = prefix, keyspace, layers
         self.each(lambda it: it.log.write_text(""))
-        self.each(lambda it: it.follow(prefix, self._directory, keyspace=keyspace))
+        self.each(lambda it: it.follow(prefix, self._directory, keyspace=keyspace, layers=layers))
 
     def stop(self):
         self.each(lambda it: it("unfollow"))
 
     def restart(self):
         self.stop()
-        self.start(self._prefix, self._keyspace)
+        self.start(self._prefix, self._keyspace, self._layers)
 
     def expect(self, **values):
         self.each(lambda it: it.expect("values", values))
@@ -73,6 +73,36 @@ def fleet(cluster, root, drivers, tmp_path, reconnect):
 def replace_keyspace(cluster, name):
     cluster.run(f"keyspace drop {name} --yes")
     cluster.run(f"keyspace create {name} --mode strong")
+
+
+def test_layers_are_merged_named_and_reported(cluster, root, fleet):
+    stored = {"base/db": "local", "base/log": "info", "env/prod/db": "prod", "env/production/db": "other"}
+    for name, value in stored.items():
+        root.put(f"layered/{name}", value)
+    layers = ["base", "env/prod/", "misspelt"]
+    fleet.start("layered", layers=layers)
+    fleet.expect(db="prod", log="info")
+    fleet.expect_warning("misspelt")
+    fleet.expect_reports(healthy=True, layers=layers, uses=["base/", "env/prod/", "misspelt/"])
+    assert cluster.run("config status layered").stdout.count(",".join(layers)) == len(fleet.instances)
+
+    # Neither another environment nor a hidden value reaches the program.
+    root.put("layered/env/staging/reject", "yes")
+    root.put("layered/base/db", "hidden")
+    root.put("layered/base/log", "debug")
+    fleet.expect(db="prod", log="debug")
+    root.delete("layered/env/prod/db")
+    fleet.expect(db="hidden", log="debug")
+    fleet.expect_warning("env/prod/")
+
+    # The last-known-good copy is merged too.
+    root.put("layered/env/prod/db", "saved")
+    fleet.expect_saved("saved")
+    fleet.stop()
+    root.put("layered/env/prod/reject", "yes")
+    fleet.start("layered", layers=layers)
+    fleet.expect(db="saved", log="debug")
+    fleet.stop()
 
 
 def test_values_stay_until_a_restore_and_deletions_arrive(cluster, root, fleet, tmp_path):

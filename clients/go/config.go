@@ -59,6 +59,9 @@ type ConfigOptions struct {
 	// concurrently. If it returns an error, the previous values stay, the instance is unhealthy, and the call is retried
 	// within 4 s. It must not call Close.
 	OnChange func(*ConfigValues) error
+	// Layers are sub-prefixes to merge, such as "base" and "env/prod". Each name takes its value from the last layer
+	// that has it.
+	Layers []string
 	// CacheDir is the directory of the last-known-good copy, which is used at startup if the cluster has no values that
 	// work. Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
 	CacheDir string
@@ -85,6 +88,7 @@ type ConfigStatus struct {
 type LiveConfig struct {
 	reader   *configReader
 	reporter *configReporter
+	layers   *configLayers
 	cache    *configCopy // Nil without a cache directory.
 	onChange func(*ConfigValues) error
 	// False until a delivery succeeds. A failed one may have changed the program's state in part.
@@ -116,7 +120,9 @@ func (c *Client) LiveConfig(ctx context.Context, prefix string, options ConfigOp
 	if err != nil {
 		return nil, err
 	}
-	l := &LiveConfig{reader: reader, reporter: &configReporter{changed: newWakeup()}, onChange: options.OnChange}
+	layers := &configLayers{names: slices.Clone(options.Layers)}
+	reporter := &configReporter{changed: newWakeup(), layers: layers.reportFields()}
+	l := &LiveConfig{reader: reader, reporter: reporter, layers: layers, onChange: options.OnChange}
 	l.status.Instance = reader.instance
 	l.logger = cmp.Or(options.Logger, slog.Default()).With("prefix", reader.prefix)
 	if dir := firstNonEmpty(options.CacheDir, os.Getenv("QUORATE_CACHE")); dir != "" {
@@ -210,12 +216,14 @@ func (l *LiveConfig) open(ctx context.Context) error {
 	saved, problem := l.cache.load()
 	l.reader.applied = saved
 	isRejected, err := l.firstRefresh(ctx, problem == nil)
+	savedValues, _ := l.layers.merge(saved.values)
+	appliedValues, _ := l.layers.merge(l.reader.applied.values)
 	switch {
 	case problem != nil && isRetryable(err):
 		return fmt.Errorf("%w; no usable last-known-good copy: %w", err, problem)
 	case err == nil, problem != nil, errors.Is(err, context.Canceled), errors.Is(err, ErrClosed),
 		hasReason(err, "PERMISSION_DENIED"), hasReason(err, "FIELD_INVALID"),
-		isRejected && (len(saved.values) == 0 || maps.Equal(saved.values, l.reader.applied.values)):
+		isRejected && (len(savedValues) == 0 || maps.Equal(savedValues, appliedValues)):
 		return err
 	}
 	if err := l.deliver(saved); err != nil {
@@ -303,9 +311,13 @@ func (l *LiveConfig) warn(kind, warning string) {
 }
 
 func (l *LiveConfig) deliver(version configVersion) error {
+	merged, empty := l.layers.merge(version.values)
+	for _, layer := range l.layers.newlyEmpty(empty) {
+		l.logger.Warn("a configuration layer has no keys; check its name", "layer", layer)
+	}
 	values := l.Values()
-	if !l.isDelivered || !maps.Equal(version.values, values.values) {
-		l.isDelivered, values = false, &ConfigValues{version.values}
+	if !l.isDelivered || !maps.Equal(merged, values.values) {
+		l.isDelivered, values = false, &ConfigValues{merged}
 		l.ReportHealthy()
 		if l.onChange != nil {
 			if err := l.onChange(values); err != nil {

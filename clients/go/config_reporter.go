@@ -22,6 +22,7 @@ const (
 // configReporter stores an instance's version and health under a lease. It is safe for concurrent use.
 type configReporter struct {
 	changed wakeup
+	layers  layerFields
 
 	mu       sync.Mutex
 	progress *configProgress
@@ -65,10 +66,11 @@ func (r *configReporter) report(isStopped bool) []byte {
 	}
 	report, _ := json.Marshal(struct { // Cannot fail for these types.
 		configProgress
+		layerFields
 		Healthy bool   `json:"healthy"`
 		Detail  string `json:"detail"`
 		Stopped bool   `json:"stopped"`
-	}{*r.progress, r.detail == "", r.detail, isStopped})
+	}{*r.progress, r.layers, r.detail == "", r.detail, isStopped})
 	return report
 }
 

@@ -96,9 +96,9 @@ class Driver:
     def unlock(self):
         self.lock.unlock()
 
-    def follow(self, key, cache_dir, max_age_ms):
+    def follow(self, key, cache_dir, max_age_ms, layers=()):
         self.config = self.client.live_config(
-            key, validate, cache_dir=cache_dir, cache_max_age=max_age_ms / 1000
+            key, validate, layers=layers, cache_dir=cache_dir, cache_max_age=max_age_ms / 1000
         )
 
     def values(self):

@@ -29,6 +29,7 @@ interface Command {
   spans: (quorate.Term | null)[][];
   prefix: string;
   limit: number;
+  layers?: string[];
   cache_dir: string;
   max_age_ms: number;
 }
@@ -86,7 +87,12 @@ async function run(command: Command): Promise<unknown> {
     case "unlock":
       return lock.unlock();
     case "follow":
-      config = await client.liveConfig(key, { onChange, cacheDir: command.cache_dir, cacheMaxAge: command.max_age_ms });
+      config = await client.liveConfig(key, {
+        onChange,
+        layers: command.layers,
+        cacheDir: command.cache_dir,
+        cacheMaxAge: command.max_age_ms,
+      });
       return null;
     case "values":
       return Object.fromEntries(config.values.names.map((name) => [name, config.values.text(name)]));

@@ -24,9 +24,10 @@ type command struct {
 	CertsDir                                                string `json:"certs_dir"`
 	TokenFile                                               string `json:"token_file"`
 	CacheDir                                                string `json:"cache_dir"`
-	TimeoutMillis                                           int    `json:"timeout_ms"`
-	TTLMillis                                               int    `json:"ttl_ms"`
-	MaxAgeMillis                                            int    `json:"max_age_ms"`
+	Layers                                                  []string
+	TimeoutMillis                                           int `json:"timeout_ms"`
+	TTLMillis                                               int `json:"ttl_ms"`
+	MaxAgeMillis                                            int `json:"max_age_ms"`
 	Compare, Spans                                          [][2]any
 	Then, Otherwise                                         []step
 	Change                                                  change
@@ -108,7 +109,9 @@ func (d *driver) run(ctx context.Context, c command) (result any, err error) {
 	case "unlock":
 		err = d.lock.Unlock(ctx)
 	case "follow":
-		options := quorate.ConfigOptions{OnChange: validate, CacheDir: c.CacheDir, CacheMaxAge: millis(c.MaxAgeMillis)}
+		options := quorate.ConfigOptions{
+			OnChange: validate, Layers: c.Layers, CacheDir: c.CacheDir, CacheMaxAge: millis(c.MaxAgeMillis),
+		}
 		d.config, err = client.LiveConfig(ctx, c.Key, options)
 	case "values":
 		result = maps.Collect(d.config.Values().All())

@@ -122,7 +122,8 @@ def apply_staged(values: dict[bytes, bytes], staged: Mapping[bytes, bytes]) -> N
 class Health:
     """What an instance reports. Safe for concurrent use."""
 
-    def __init__(self) -> None:
+    def __init__(self, constant_fields: Mapping[str, object]) -> None:
+        self._constant_fields = constant_fields
         self.is_idle = threading.Event()
         """Cleared while a report may be in flight."""
         self._lock = threading.Lock()
@@ -160,7 +161,8 @@ class Health:
     def _encode(self, version: Version) -> bytes:
         progress = {"step": version.step, "rollout": version.rollout, "round": version.round}
         health = {"healthy": not self._detail, "detail": self._detail, "stopped": self._is_stopped}
-        return json.dumps({**progress, **health}, ensure_ascii=False).encode(errors="replace")
+        report = {**progress, **health, **self._constant_fields}
+        return json.dumps(report, ensure_ascii=False).encode(errors="replace")
 
     def _update(self) -> None:
         # A failure lasts for the whole rollout, so that the cluster cannot miss it.

@@ -23,8 +23,10 @@ pub(crate) struct Program {
 impl Program {
     pub(crate) async fn start(client: &Client, command: Command) -> Outcome<Self> {
         let ladder = format!("linearizable > cached:{}ms", command.max_age_ms).parse()?;
+        let layers = Vec::from_iter(command.layers.iter().map(String::as_str));
+        let cache_dir = Some(command.cache_dir.into());
         let mut live =
-            client.live_config(&command.key, Some(command.cache_dir.into()), ladder).await?;
+            client.live_config_with_layers(&command.key, &layers, cache_dir, ladder).await?;
         // After a rejection, the last-known-good copy is current.
         for _ in 0..2 {
             let accepted = live.current();

@@ -45,6 +45,7 @@ struct Command {
     prefix: String,
     limit: usize,
     cache_dir: String,
+    layers: Vec<String>,
     max_age_ms: u64,
 }
 

@@ -7,6 +7,7 @@ import type { Link } from "../link.js";
 import { notifyChanges, RETRY_MS, Wakeup } from "../notify.js";
 import { text } from "../values.js";
 import { Copy } from "./copy.js";
+import { Layers } from "./layers.js";
 import { AWAITS_RESTORE, Reader, type Version, WAITING } from "./reader.js";
 import { Reporter } from "./reporter.js";
 
@@ -56,6 +57,8 @@ export interface LiveConfigOptions {
    * throws or rejects, the previous values stay, the instance is unhealthy, and the call is retried within 4 s.
    */
   onChange?: (values: ConfigValues) => unknown;
+  /** Sub-prefixes to merge, such as `["base", "env/prod"]`. Each name takes its value from the last layer that has it. */
+  layers?: readonly string[];
   /**
    * The directory of the last-known-good copy, which is used at startup if the cluster has no values that work.
    * Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
@@ -75,7 +78,8 @@ export interface LiveConfigOptions {
  */
 export class LiveConfig {
   readonly #reader: Reader;
-  readonly #reporter = new Reporter();
+  readonly #layers: Layers;
+  readonly #reporter: Reporter;
   readonly #copy: Copy | undefined;
   readonly #onChange: LiveConfigOptions["onChange"];
   readonly #onWarning: (warning: string) => void;
@@ -95,6 +99,8 @@ export class LiveConfig {
     const { cacheDir = process.env.QUORATE_CACHE, cacheMaxAge = CACHE_MAX_AGE_MS_DEFAULT } = options;
     if (!(cacheMaxAge > 0)) throw invalid("cacheMaxAge", `${cacheMaxAge} ms; allowed: more than 0`);
     this.#reader = reader;
+    this.#layers = new Layers(options.layers ?? []);
+    this.#reporter = new Reporter(this.#layers.reportFields());
     this.#copy = cacheDir ? new Copy(cacheDir, cacheMaxAge, endpoints, reader) : undefined;
     this.#onChange = options.onChange;
     this.#onWarning = options.onWarning ?? console.warn;
@@ -189,7 +195,9 @@ export class LiveConfig {
       throw new QuorateError(`${error.message}; no usable last-known-good copy: ${saved.message}`, error);
     }
     if (saved === undefined || saved instanceof Error) throw error;
-    const isAlternative = saved.values.size > 0 && !isDeepStrictEqual(saved.values, this.#reader.applied.values);
+    const values = this.#layers.merge(saved.values);
+    const applied = this.#layers.merge(this.#reader.applied.values);
+    const isAlternative = values.size > 0 && !isDeepStrictEqual(values, applied);
     if (error instanceof QuorateError ? FATAL_REASONS.includes(error.reason) : !isAlternative) throw error;
     await this.#deliver(saved);
     this.#isCached = true;
@@ -250,12 +258,16 @@ export class LiveConfig {
   }
 
   async #deliver(version: Version): Promise<void> {
-    if (!isDeepStrictEqual(version.values, this.#delivered)) {
-      const values = new ConfigValues(version.values);
+    for (const layer of this.#layers.newlyEmpty(version.values)) {
+      this.#warn(`layer ${layer}`, `the layer "${layer}" has no keys; check its name`);
+    }
+    const merged = this.#layers.merge(version.values);
+    if (!isDeepStrictEqual(merged, this.#delivered)) {
+      const values = new ConfigValues(merged);
       this.#delivered = undefined;
       this.reportHealthy();
       await this.#onChange?.(values);
-      this.#delivered = version.values;
+      this.#delivered = merged;
       this.#values = values;
     }
     this.#readAt = version.readAt;

@@ -19,6 +19,8 @@ export class Reporter {
   #failure = "";
   #detail = "";
 
+  constructor(private readonly constantFields: object) {}
+
   /** Records the version that was read, and why the program does not run it, if so. */
   setProgress(progress: Progress, rejection: string): void {
     if (this.#progress?.rollout !== progress.rollout) this.#detail = "";
@@ -72,7 +74,8 @@ export class Reporter {
 
   #report(stopped: boolean): string {
     const { step, rollout, round } = this.#progress ?? {};
-    return JSON.stringify({ step, rollout, round, healthy: !this.#detail, detail: this.#detail, stopped });
+    const health = { healthy: !this.#detail, detail: this.#detail, stopped };
+    return JSON.stringify({ step, rollout, round, ...health, ...this.constantFields });
   }
 
   #update(): void {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import os
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Callable
 
 from .. import _operations as operations
@@ -13,6 +13,7 @@ from .. import _responses as responses
 from .._backoff import RETRY_SECONDS_MIN, backoff, jittered
 from .._changes import Change
 from .._config_copy import ConfigCopy
+from .._config_layers import Layers
 from .._config_state import ConfigValues, normalize_prefix
 from .._errors import ClientError, InvalidError, RequestId, ServerError
 from .._levels import drop_write_settings, sessionless
@@ -741,6 +742,7 @@ class Client(Operations):
         prefix: Data,
         on_change: Callable[[ConfigValues], object] | None = None,
         *,
+        layers: Sequence[str] = (),
         cache_dir: Path_ | None = None,
         cache_max_age: float = 86_400.0,
     ) -> _io.Opening[LiveConfig]:
@@ -749,6 +751,8 @@ class Client(Operations):
 
         on_change: called with the first version before this returns, and then with each new one. If it
             raises, the previous values stay, the instance is unhealthy, and the call is retried within 4 s.
+        layers: sub-prefixes to merge, such as `["base", "env/prod"]`. Each name takes its value from the last
+            layer that has it.
         cache_dir: the directory of the last-known-good copy, which is used at startup if the cluster has no
             values that work. Defaults to QUORATE_CACHE, then to no copy. It holds secrets in plaintext.
         cache_max_age: the maximum age of a usable copy, in seconds.
@@ -761,7 +765,7 @@ class Client(Operations):
         cache_dir = cache_dir or os.environ.get("QUORATE_CACHE")
         endpoints = self._link.options.endpoints
         saved = ConfigCopy(cache_dir, cache_max_age, endpoints, self._keyspace, name) if cache_dir else None
-        return _io.opening(LiveConfig(self, name, on_change, saved)._open())
+        return _io.opening(LiveConfig(self, name, Layers(layers), on_change, saved)._open())
 
 
 class Session(Operations):

@@ -8,6 +8,7 @@ import time
 from typing import TYPE_CHECKING, Callable
 
 from .._config_copy import ConfigCopy
+from .._config_layers import Layers
 from .._config_state import CRASHED, REJECTED, WAITING, ConfigValues, RestorePendingError, Snapshot
 from .._errors import ClientError, ServerError
 from .._fork import Process, leak, this_process
@@ -44,11 +45,13 @@ class LiveConfig:
         self,
         client: Client,
         prefix: bytes,
+        layers: Layers,
         on_change: Callable[[ConfigValues], object] | None,
         copy: ConfigCopy | None,
     ) -> None:
         self._client = client
         self._prefix = prefix
+        self._layers = layers
         self._on_change = on_change
         self._copy = copy
         self._values = ConfigValues({})
@@ -120,7 +123,7 @@ class LiveConfig:
     def _instance(self) -> Instance:
         process = this_process()
         if process not in self._instances:
-            new = Instance(self._client, self._prefix)
+            new = Instance(self._client, self._prefix, self._layers)
             # No lock: a fork could copy it while it is held. `setdefault` is atomic.
             if self._instances.setdefault(process, new) is new and not self._is_closed:
                 leak((self._watchers, self._reporter, self._refresher))
@@ -128,8 +131,8 @@ class LiveConfig:
         return self._instances[process]
 
     async def _open(self) -> LiveConfig:
-        instance = self._instances[this_process()] = Instance(self._client, self._prefix)
-        copy, problem = None, None
+        instance = self._instances[this_process()] = Instance(self._client, self._prefix, self._layers)
+        copy, problem, merge = None, None, self._layers.merge
         if self._copy is not None:
             try:
                 self._applied = await _io.run_blocking(self._copy.load)
@@ -145,7 +148,7 @@ class LiveConfig:
                     error.args = (f"{error}; no usable last-known-good copy: {problem}",)
                 if copy is None or error.reason in ("PERMISSION_DENIED", "FIELD_INVALID"):
                     raise
-            elif copy is None or copy.values in ({}, self._applied.values):
+            elif copy is None or merge(copy.values) in ({}, merge(self._applied.values)):
                 raise
             await self._deliver(copy.values, copy.read_at)
             self.is_cached = True
@@ -225,7 +228,10 @@ class LiveConfig:
     def _warn(self, warning: str) -> None:
         logger.warning("configuration `%s`: %s", self._prefix.decode(errors="replace"), warning)
 
-    async def _deliver(self, values: dict[bytes, bytes], read_at: float) -> None:
+    async def _deliver(self, stored: dict[bytes, bytes], read_at: float) -> None:
+        for layer in self._layers.newly_empty(stored):
+            self._warn(f'the layer "{layer}" has no keys; check its name')
+        values = self._layers.merge(stored)
         if values != self._delivered:
             self._delivered, new = None, ConfigValues(values)
             self._instance().health.set_failure("")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from .. import _config_state as state
 from .._config_exit import announce_exit
+from .._config_layers import Layers
 from .._errors import ClientError, InvalidError
 from .._fork import this_process
 from .._proto import kv_pb2 as kv
@@ -26,9 +27,9 @@ LEVEL = "linearizable"
 class Instance:
     """One process that follows a prefix."""
 
-    def __init__(self, client: Client, prefix: bytes) -> None:
+    def __init__(self, client: Client, prefix: bytes, layers: Layers) -> None:
         self.name = state.new_instance_name()
-        self.health = state.Health()
+        self.health = state.Health(layers.report_fields())
         self.health_changed = _io.Wakeup()
         self._client = client
         self._prefix = prefix
