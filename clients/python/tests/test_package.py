@@ -36,6 +36,20 @@ def test_generated_code_matches_the_proto_files(tmp_path):
         assert names.sub("", str(committed)) == names.sub("", str(expected)), "run clients/python/generate"
 
 
+@pytest.mark.parametrize("implementation", ["upb", "python"])
+def test_stubs_from_the_guide_work_beside_the_client(cluster, tmp_path, implementation):
+    guide = (ROOT / "docs" / "guide" / "grpc.md").read_text(encoding="utf-8")
+    command, program = re.findall(r"```(?:shell|python)\n(.*?)```", guide, re.DOTALL)
+    (tmp_path / "proto").symlink_to(ROOT / "proto")
+    subprocess.run(command.replace("python", sys.executable, 1), shell=True, cwd=tmp_path, check=True)
+    program = program.replace("127.0.0.1:7450", cluster.endpoints[0])
+    environment = {**os.environ, "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation}
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert (done.returncode, done.stdout) == (0, "b'one'\n"), done.stderr
+
+
 def test_generated_sync_code_is_up_to_date():
     for path, text in runpy.run_path(str(PYTHON_DIR / "generate"))["sync_files"]().items():
         assert path.read_text(encoding="utf-8") == text, "run clients/python/generate"

@@ -11,6 +11,8 @@ with quorate.connect("127.0.0.1:7450") as client:
 `quorate.aio` provides the same API for asyncio.
 """
 
+import pkgutil as _pkgutil
+
 from ._changes import Change
 from ._config_state import ConfigValues
 from ._errors import (
@@ -52,6 +54,9 @@ from ._sync._elections import Election
 from ._sync._leases import Lease, Lock
 from ._sync._watch import Watch
 from ._terms import Span
+
+# Stubs that a program generates from the .proto files form the package `quorate.v1`, in another directory.
+__path__ = _pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "Change",

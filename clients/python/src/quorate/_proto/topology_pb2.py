@@ -7,14 +7,14 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-# @@protoc_insertion_point(imports)
+from quorate._proto import POOL as _POOL
 
 _sym_db = _symbol_database.Default()
 
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0etopology.proto\x12\x10quorate.topology\"\x0f\n\rStatusRequest\"R\n\x0eStatusResponse\x12+\n\x05nodes\x18\x03 \x03(\x0b\x32\x1c.quorate.topology.NodeStatus\x12\x13\n\x0b\x61nswered_by\x18\x04 \x01(\x04\"6\n\nNodeStatus\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x0e\n\x06region\x18\x1f \x01(\t\"!\n\rRangesRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\"?\n\x0eRangesResponse\x12-\n\x06ranges\x18\x01 \x03(\x0b\x32\x1d.quorate.topology.RangeStatus\"H\n\x0bRangeStatus\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0e\n\x06\x62ucket\x18\x05 \x01(\r\x12\x0e\n\x06leader\x18\x06 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x0etopology.proto\x12\x10quorate.topology\"\x0f\n\rStatusRequest\"R\n\x0eStatusResponse\x12+\n\x05nodes\x18\x03 \x03(\x0b\x32\x1c.quorate.topology.NodeStatus\x12\x13\n\x0b\x61nswered_by\x18\x04 \x01(\x04\"6\n\nNodeStatus\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x0e\n\x06region\x18\x1f \x01(\t\"!\n\rRangesRequest\x12\x10\n\x08keyspace\x18\x01 \x01(\t\"?\n\x0eRangesResponse\x12-\n\x06ranges\x18\x01 \x03(\x0b\x32\x1d.quorate.topology.RangeStatus\"H\n\x0bRangeStatus\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0e\n\x06\x62ucket\x18\x05 \x01(\r\x12\x0e\n\x06leader\x18\x06 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
