@@ -74,7 +74,7 @@ impl Operations {
                 return self.queries.range_rows(&scan, lookup, range, (from, at), limit).await;
             }
             let (mut page, next) =
-                self.queries.merge_range_rows(&scan, lookup, (from, at), limit).await?;
+                self.queries.ordered_rows(&scan, lookup, (from, at), limit).await?;
             page.at_revision = earlier.reported_snapshot(Revision(page.at_revision)).0;
             if let Some(next) = next {
                 let token = PageToken {

@@ -87,8 +87,8 @@ impl Queries {
         self.decode_query_token(sealed, fingerprint, context.deadline).await
     }
 
-    /// Merges the rows of all ranges from a position, and returns the position to resume from.
-    pub(crate) async fn merge_range_rows(
+    /// Merges the rows of all ranges by stored term and key from a position, and returns the position to resume from.
+    pub(super) async fn merge_range_rows(
         &self,
         scan: &Scan<'_>,
         lookup: &Lookup<'_>,

@@ -5,6 +5,7 @@
 
 pub(crate) mod aggregate;
 pub(crate) mod by_index;
+mod long_terms;
 pub(crate) mod lowercase;
 pub(crate) mod range_rows;
 mod token;

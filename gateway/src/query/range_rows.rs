@@ -69,6 +69,11 @@ impl<'a> Lookup<'a> {
         }
     }
 
+    /// Whether all its rows have the same term.
+    pub(super) fn has_one_term(&self) -> bool {
+        matches!(&self.spans[..], [TermSpan { from: from @ Some(_), to }] if from == to)
+    }
+
     /// The first position at or after `from` that is within a span, and the stored term that ends that span.
     fn next_from(&self, from: IndexPlace) -> Option<(IndexPlace, Bytes)> {
         let (start, end) = self.stored.iter().find(|(_, end)| from.term < *end)?;

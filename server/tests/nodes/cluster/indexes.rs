@@ -320,3 +320,24 @@ fn a_node_that_has_missed_a_new_index_does_not_reject_its_page_token() {
         assert_eq!(rows(&world.call(0, next).await), [(in_town("t"), "b".to_owned())]);
     });
 }
+
+#[test]
+fn long_terms_are_ordered_by_all_their_bytes() {
+    with_cluster(71, async |world| {
+        world.create("ks", hashed(2)).await;
+        build(&world, "ks", by_town()).await;
+        let (mut model, long) = (BTreeMap::new(), |start: &str| start.repeat(256));
+        let mut towns = vec!["a".to_owned(), long("m"), "n".to_owned()];
+        towns.extend((0..9).map(|it| format!("{}{}", long("m"), it * 4 % 7)));
+        towns.extend((0..3).map(|it| format!("{}{}", long("x"), 9 - it)));
+        for (number, town) in towns.iter().enumerate() {
+            let key = format!("{:02}", number * 7 % towns.len());
+            world.put(0, "ks", &key, &in_town(town)).await;
+            model.insert(key, in_town(town));
+        }
+        for (limit, at) in [(0, "linearizable"), (1, "linearizable"), (4, "eventual:all")] {
+            let request = v1::QueryRequest { limit, ..query("ks", "", at) };
+            assert_eq!(query_all(&world, request).await, expected(&model, ""), "{limit}");
+        }
+    });
+}
