@@ -139,6 +139,11 @@ fn print_mismatch(
 fn mismatch_error(key: &[u8], current: Option<&Entry>) -> CliError {
     let key = display_key(key);
     let detail = match current {
+        Some(entry) if entry.siblings > 0 => format!(
+            "it has {} concurrent values at revision {}; `quorate resolve` merges them",
+            entry.siblings + 1,
+            entry.revision.0
+        ),
         Some(entry) => format!("it has revision {}", entry.revision.0),
         None => "it does not exist".to_owned(),
     };
