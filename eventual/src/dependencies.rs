@@ -330,6 +330,11 @@ pub trait CommittedState: Send + Sync {
         Revision::ZERO
     }
 
+    /// The timestamp of the oldest tombstone in this node's replica of the range's log.
+    fn oldest_tombstone(&self, _range: RangeId) -> Option<Timestamp> {
+        None
+    }
+
     /// Whether this node's replica of the range's log may have applied a write with this request ID.
     fn may_know_request(&self, _range: RangeId, _id: RequestId, _first_tried: Timestamp) -> bool {
         false
@@ -486,8 +491,8 @@ pub struct TailPage {
 /// A page of committed keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
-    /// The encoded keys, in no order. They include each deleted key whose dots `base` does not cover. Some may lie
-    /// past `resume`.
+    /// The encoded keys, in no order. They include each deleted key whose dots `base` does not cover, or that has a
+    /// tombstone. Some may lie past `resume`.
     pub keys: Vec<Bytes>,
     /// The base of the log's clock from before the keys were read. It applies to every key.
     pub base: Dots,
@@ -511,6 +516,11 @@ pub enum Proposal {
         items: Vec<(Bytes, Bytes)>,
         /// Their encoded dots, and those of writes without an effect.
         dots: Bytes,
+    },
+    /// Drops tombstones. Only the leader proposes this.
+    DropTombstones {
+        /// The log has every write with an earlier timestamp.
+        before: Timestamp,
     },
     /// An eventual write that waits for the log.
     Tentative {

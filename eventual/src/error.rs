@@ -70,7 +70,7 @@ pub enum EventualError {
     TimedOut,
     /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(
-        "no reachable replica of range {range} has all writes that the session has seen: missing \
+        "no reachable replica of range {range} has all writes that the session or context has seen: missing \
          {missing}; queried: {}",
         list_nodes(queried)
     )]

@@ -258,9 +258,9 @@ fn payload_bytes(record: &Record) -> usize {
     record.live().map(|(_, value)| value.payload.len()).sum()
 }
 
-/// When the first value of a record expires.
+/// When the first value of a record may be removed.
 fn first_expiry(record: &Record) -> Option<Timestamp> {
-    record.live().filter_map(|(_, value)| value.expiry).min()
+    record.live().filter_map(|(_, value)| value.lifetime().removal_time()).min()
 }
 
 /// Applying changes.

@@ -1,15 +1,16 @@
 //! A key's live values in backup form. Their dots are omitted, because they are meaningless in another
 //! cluster. Also the digests by which a backup is compared with its source.
 
-use quorate_types::causal::{Amendments, Value};
+use quorate_types::causal::{Amendments, Value, without_tombstones};
 use quorate_types::{Actor, Author, Dot, Timestamp, stable_hash};
 
 use crate::v1::{ContentDigest, SavedValue};
 
-/// Converts live values, preserving their order, which breaks ties between equal timestamps. Omits values
-/// whose lease is in a linked cluster: nothing would end them in a restored keyspace.
+/// Converts live values, preserving their order, which breaks ties between equal timestamps. Omits what a delete
+/// hides, and values whose lease is in a linked cluster: nothing would end them in a restored keyspace.
 pub fn saved_values<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<SavedValue> {
-    let own = live.into_iter().filter(|(dot, _)| !dot.actor.writes_leased_copies());
+    let values = without_tombstones(live).into_iter();
+    let own = values.filter(|(dot, _)| !dot.actor.writes_leased_copies());
     let saved = own.enumerate().map(|(index, (dot, value))| SavedValue {
         payload: value.payload.clone(),
         written_at: value.timestamp.0,

@@ -38,6 +38,7 @@ mod part_expiries;
 mod part_index;
 mod record;
 mod store;
+mod tombstone;
 mod unsettled;
 mod write;
 
@@ -67,6 +68,7 @@ pub use part::{MAP_DEPTH_MAX, Origin, Part, PartError};
 pub use part_expiries::part_expiries;
 pub use record::{KeyState, Record, Value};
 pub use store::{RangeImage, RangeStore};
+pub use tombstone::{TOMBSTONE_EXPIRY, has_value, winner, without_tombstones};
 pub use unsettled::UnsettledKeys;
 pub use write::{
     Limits, PlannedDelta, Update, WriteContext, WriteError, WriteSource, missing_concurrent_deltas,

@@ -107,7 +107,7 @@ reasons! {
     NoLeader = "NO_LEADER",
     /// The range's majority cannot be reached.
     NoMajority = "NO_MAJORITY",
-    /// No reachable replica, or no log, has caught up with the session token.
+    /// No reachable replica, or no log, has caught up with the session token, or with the context of a removal.
     NotCaughtUp = "NOT_CAUGHT_UP",
     /// Not all primaries have received and committed the specified writes, or not all nodes have confirmed a
     /// change that protects data.

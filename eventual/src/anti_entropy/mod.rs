@@ -1,5 +1,6 @@
 //! Background work that makes replicas converge: hinted handoff (`hinted_handoff`), Merkle tree repair and filling
-//! the replicas of a moved range (`repair`), and closing the dots that no write will use (`retire_incarnations`).
+//! the replicas of a moved range (`repair`), closing the dots that no write will use (`retire_incarnations`), and
+//! dropping the tombstones that no write needs (`tombstones`).
 
 pub(crate) mod backlog;
 mod foreign_dots;
@@ -13,6 +14,7 @@ pub(crate) mod repair_requests;
 mod replica_moves;
 pub(crate) mod retire_incarnations;
 pub(crate) mod takeover;
+mod tombstones;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +31,7 @@ use crate::host::Host;
 pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortHandle {
     let (repairer, closer) = (Arc::downgrade(repairer), Arc::downgrade(closer));
     let task = tokio::spawn(async move {
-        let mut closed = Instant::now();
+        let (mut closed, mut advanced) = (Instant::now(), Instant::now());
         loop {
             let Some((repairer, closer)) = repairer.upgrade().zip(closer.upgrade()) else { return };
             let pause = repairer.host.options.repair_interval;
@@ -40,6 +42,10 @@ pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortH
             if closed.elapsed() >= repairer.host.options.close_interval {
                 closer.close_all().await;
                 closed = Instant::now();
+            }
+            if advanced.elapsed() >= tombstones::HORIZON_INTERVAL {
+                closer.advance_horizons().await;
+                advanced = Instant::now();
             }
             drop((repairer, closer));
             tokio::time::sleep(pause).await;

@@ -26,7 +26,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, invariant, probe};
+use quorate_types::{ExpiryClock, NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -64,6 +64,8 @@ pub(crate) struct DotCloser {
     pub(super) without_gaps: Mutex<BTreeSet<RangeId>>,
     /// See [`DotCloser::inherited_dots`].
     pub(super) inherited_dots: Mutex<BTreeMap<RangeId, Dots>>,
+    /// The horizon of each `eventual` range that has one; see `tombstones`.
+    pub(super) horizons: Mutex<BTreeMap<RangeId, ExpiryClock>>,
     /// How many times incarnations were closed since the node started.
     pub(crate) incarnations_closed: AtomicU64,
 }
@@ -84,6 +86,7 @@ impl DotCloser {
             repairer,
             without_gaps: Mutex::default(),
             inherited_dots: Mutex::default(),
+            horizons: Mutex::default(),
             incarnations_closed: AtomicU64::new(0),
         }
     }
@@ -92,6 +95,7 @@ impl DotCloser {
     pub(crate) fn forget(&self, range: RangeId) {
         self.without_gaps.lock().remove(&range);
         self.inherited_dots.lock().remove(&range);
+        self.horizons.lock().remove(&range);
     }
 
     /// Closes finished incarnations in all ranges for which this node is responsible.
@@ -245,18 +249,22 @@ impl DotCloser {
             closed_dots.actors().all(|(actor, _)| !actor.is_link()),
             "no clock covers a link's dot before the write has arrived: its actor is never closed"
         );
-        let mut rows = replica.unabsorbed()?;
-        if is_planted(Bug::CloseUnabsorbed) {
-            rows.clear();
-        }
-        for items in self.logs.split_into_entries(replica.range, rows)? {
-            self.commit_proposal(replica, Proposal::Absorb { items, base: None }).await?;
+        if !is_planted(Bug::CloseUnabsorbed) {
+            self.absorb_all(replica).await?;
         }
         let (items, base) = (Vec::new(), Some(closed_dots.to_bytes()));
         self.commit_proposal(replica, Proposal::Absorb { items, base }).await
     }
 
-    async fn commit_proposal(
+    /// Commits all rows of this replica that the log lacks.
+    pub(super) async fn absorb_all(&self, replica: &Replica) -> Result<(), EventualError> {
+        for items in self.logs.split_into_entries(replica.range, replica.unabsorbed()?)? {
+            self.commit_proposal(replica, Proposal::Absorb { items, base: None }).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn commit_proposal(
         &self,
         replica: &Replica,
         proposal: Proposal,

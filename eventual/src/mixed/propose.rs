@@ -150,8 +150,9 @@ fn to_wire(proposal: &Proposal, timeout_ms: u32) -> Decide {
         Proposal::Tentative { key, deltas } => {
             return Decide { key, deltas, timeout_ms, ..Decide::default() };
         }
-        // The base is not sent: only the leader proposes one, from its own clock.
+        // Neither a base nor a horizon is sent: only the leader proposes them, from its own state.
         Proposal::Absorb { items, .. } => (items, Bytes::new()),
+        Proposal::DropTombstones { .. } => Default::default(),
         Proposal::Writes { items, dots } => (items, dots),
     };
     let states = items.into_iter().map(|(key, state)| wire::KeyState { key, state });

@@ -7,6 +7,7 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
 
+use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::error::EventualError;
 use crate::host::Host;
 use crate::node::{Components, EventualNode};
@@ -39,7 +40,8 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
 impl EventualNode {
     /// Runs one round of periodic maintenance.
     async fn run_maintenance(&self, next_suspect: &mut Bytes) {
-        let Components { host, transport, replicas, writer, handoff, repairer, .. } = &*self.parts;
+        let Components { host, transport, replicas, writer, handoff, repairer, closer, .. } =
+            &*self.parts;
         replicas.complete_inheritances();
         transport.drop_idle();
         writer.forget_decided_amounts();
@@ -62,7 +64,7 @@ impl EventualNode {
             if replica.is_copy() {
                 continue;
             }
-            let expired = expire(host, &replica).await;
+            let expired = expire(host, closer, &replica).await;
             host.record_task(Task::Expiry, replica.range, &expired);
             if let Err(error) = expired {
                 tracing::error!(range = %replica.range, %error, "failed to remove expired values");
@@ -129,7 +131,7 @@ async fn build_tree(replica: &Replica) {
 }
 
 /// Removes values that have expired on every clock within the offset bound. Reads already hide them.
-async fn expire(host: &Host, replica: &Replica) -> Result<(), EventualError> {
+async fn expire(host: &Host, closer: &DotCloser, replica: &Replica) -> Result<(), EventualError> {
     if !host.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
         return Ok(());
     }
@@ -138,6 +140,7 @@ async fn expire(host: &Host, replica: &Replica) -> Result<(), EventualError> {
     };
     let mut clock = host.peers.expiry_clock();
     clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
+    let clock = closer.removal_clock(replica.range, placement.policy, clock);
     for _ in 0..EXPIRE_STEPS_MAX {
         let rule = ExpiryRule::of(placement.policy);
         if !replica.expire_batch(clock.wall(), rule)? && !replica.sweep_expired(clock, rule)? {

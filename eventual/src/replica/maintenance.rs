@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_storage::engine::{Change, Position};
 use quorate_types::batches::Batch;
-use quorate_types::causal::{Clock, ExpiryRule, Record};
+use quorate_types::causal::{Clock, ExpiryRule, Record, has_value};
 use quorate_types::{ExpiryClock, Timestamp, probe};
 
 use super::{
@@ -90,6 +90,11 @@ impl Replica {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Whether any value has expired, or was deleted, at or before `deadline`.
+    pub(crate) fn has_expired(&self, deadline: Timestamp) -> Result<bool, EventualError> {
+        Ok(!self.expired(&mut self.state.lock(), deadline)?.is_empty())
     }
 
     /// Removes expired values. They are then dead here and on every replica that joins these records.
@@ -183,7 +188,9 @@ impl Replica {
         rule: ExpiryRule,
     ) -> Result<bool, EventualError> {
         let index = state.index;
-        metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
+        let is_deleted = |key: &Bytes| self.row(key).is_ok_and(|it| !has_value(it.record.live()));
+        let expired = keys.iter().filter(|key| !(rule.with_winner && is_deleted(key)));
+        metrics::counter!("quorate_keys_expired_total").increment(expired.count() as u64);
         probe!("expiry: keys expired without a log");
         let step = Step::Expire { deadline, keys, rule };
         drop(self.commit(state, &step)?);

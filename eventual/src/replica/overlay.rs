@@ -463,9 +463,8 @@ impl Replica {
     ) {
         let row = self.rows.record(&key);
         let is_deleted = changes.iter().any(|change| match change {
-            Change::Put { key, version, .. } if *key == row => {
-                Record::decode(&version.value).is_ok_and(|after| after.live().len() == 0)
-            }
+            Change::Put { key, version, .. } if *key == row => Record::decode(&version.value)
+                .is_ok_and(|after| after.live().all(|(_, it)| it.is_tombstone())),
             Change::Put { .. } | Change::Delete { .. } => false,
         });
         let record = if is_deleted { record.without_values().encode() } else { record.encode() };

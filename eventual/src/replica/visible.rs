@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::KeyInterval;
-use quorate_types::causal::{Actor, Clock, Dot, Dots, KeyState, Record};
+use quorate_types::causal::{self, Actor, Clock, Dot, Dots, KeyState, Record};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -253,7 +253,9 @@ impl Replica {
             return;
         };
         // In a `mixed` range, the log reports the removals that a repair brings.
-        let is_removed = !self.has_log() && before.live().len() > after.live().len();
+        let is_removed = !self.has_log()
+            && before.live().len() > after.live().len()
+            && causal::has_value(before.live());
         if dots.is_empty() && !is_removed {
             return;
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_types::causal::{Dot, Dots, KeyState, Update};
+use quorate_types::causal::{Dot, Dots, KeyState, TOMBSTONE_EXPIRY, Update};
 use quorate_types::{Ack, Author, Copies, RangeId, RequestId, Revision, Timestamp};
 use tokio::time::Instant;
 
@@ -61,7 +61,7 @@ pub struct WriteRequest {
     pub prompt_until: Option<Timestamp>,
     /// Whether another attempt may have taken effect.
     pub attempt: super::AttemptKind,
-    /// The time from which the value is hidden.
+    /// The time from which the value is hidden. A delete with [`TOMBSTONE_EXPIRY`] stores a tombstone.
     pub expiry: Option<Timestamp>,
     /// When it was written, by the coordinator's hybrid clock.
     pub timestamp: Timestamp,
@@ -81,6 +81,11 @@ impl WriteRequest {
     /// Whether it is a client's write, and not a copy that a link makes.
     pub(crate) fn is_from_client(&self) -> bool {
         !matches!(self.update, Update::Assigned(_))
+    }
+
+    /// Whether it is a delete that also beats the older values which it has not seen.
+    pub(crate) fn stores_tombstone(&self) -> bool {
+        self.update == Update::Delete && self.expiry == Some(TOMBSTONE_EXPIRY)
     }
 
     /// Whether a coordinator applies it without knowing its earlier attempts, and it may add a value.

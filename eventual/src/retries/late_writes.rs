@@ -32,8 +32,11 @@ pub(crate) fn later_values(
 /// Those of a retry's `later` values that may also precede its first attempt, as far as clocks can tell.
 pub(crate) fn unordered_values(request: &WriteRequest, view: &KeyState, later: &Dots) -> Dots {
     let AttemptKind::Retry(times) = request.attempt else { return Dots::new() };
+    // A tombstone does what a delete asks for.
+    let others =
+        view.live().filter(|(_, it)| !(it.is_tombstone() && request.update == Update::Delete));
     let unordered =
-        view.live().filter(|(dot, it)| later.contains(*dot) && it.stored_at() <= times.latest);
+        others.filter(|(dot, it)| later.contains(*dot) && it.stored_at() <= times.latest);
     unordered.map(|(dot, _)| *dot).collect()
 }
 

@@ -14,7 +14,7 @@ use quorate_raft::machine::live_values;
 use quorate_raft::{CommittedReader, Group};
 use quorate_storage::engine::Version;
 use quorate_types::causal::{
-    Context as Seen, ContextSource, Dot, Dots, KeyState, Value, log_dot, part_expiries,
+    Context as Seen, ContextSource, Dot, Dots, KeyState, Value, has_value, log_dot, part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId, Revision};
@@ -107,7 +107,7 @@ impl Causality {
         }
         let differs =
             self.eventual_store.differs_from_log(key_ref.range.id, &key_ref.key, state)?;
-        Ok(differs.unwrap_or(state.live().len() > 0))
+        Ok(differs.unwrap_or(has_value(state.live())))
     }
 
     /// Runs the request's fence, if it has one.

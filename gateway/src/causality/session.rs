@@ -457,11 +457,28 @@ impl Causality {
         deadline: Instant,
     ) -> Result<String, GatewayError> {
         let range = group.range_id();
-        let mut missing = group.uncommitted(key, &session.required(range).dots);
-        if missing.is_empty() {
-            return Ok(String::new());
+        let (required, until) = (session.required(range), session.catch_up_deadline(deadline));
+        let missing = self.await_commits(group, key, &required.dots, until).await;
+        if missing.is_empty() || session.best_available {
+            return Ok(describe_missing(&missing));
         }
-        let until = session.catch_up_deadline(deadline);
+        Err(GatewayError::SessionBehind { range, missing: Box::new(missing) })
+    }
+
+    /// Waits until the locally applied log has `dots`, for `key` or for the whole range. Returns those that it still lacks
+    /// at `until`.
+    pub(crate) async fn await_commits(
+        &self,
+        group: &Group,
+        key: Option<&[u8]>,
+        dots: &Dots,
+        until: Instant,
+    ) -> Dots {
+        let range = group.range_id();
+        let mut missing = group.uncommitted(key, dots);
+        if missing.is_empty() {
+            return missing;
+        }
         if let Some(key) = key {
             // A fence speeds up absorption. If it fails, regular absorption may still be in time.
             let key = Bytes::copy_from_slice(key);
@@ -471,20 +488,12 @@ impl Causality {
         }
         loop {
             missing = group.uncommitted(key, &missing);
-            if missing.is_empty() {
-                return Ok(String::new());
-            }
             let retry_at = Instant::now() + COMMIT_POLL_INTERVAL;
-            if retry_at >= until {
-                break;
+            if missing.is_empty() || retry_at >= until {
+                return missing;
             }
             tokio::time::sleep_until(retry_at).await;
         }
-        if session.best_available {
-            return Ok(describe_missing(&missing));
-        }
-        let missing = Box::new(missing);
-        Err(GatewayError::SessionBehind { range, missing })
     }
 }
 

@@ -13,10 +13,6 @@ use crate::request::request_ids::{Stamp, WriteId};
 /// A forwarded write of this age may have been resent to another node, among near nodes.
 const MAY_BE_RESENT_AFTER: Duration = Duration::from_millis(100);
 
-/// A write whose whole timeout is shorter cannot wait until its first attempt is late. Unless it is strict, its retry
-/// takes effect at once, with the fallback `retry`.
-const WAITING_TIMEOUT_MIN: Duration = Duration::from_millis(750);
-
 impl EventualPath {
     /// When a forwarded write was sent, if it has certainly been in transit for longer than clocks may differ. Clocks do
     /// not decide what a prompt one replaces.
@@ -33,7 +29,6 @@ impl EventualPath {
         id: &WriteId,
         now: Timestamp,
         context: &Context,
-        is_strict: bool,
     ) -> AttemptKind {
         let Some(first_tried) = id.retried_since(now) else {
             let is_delayed = context.forwarded.is_some()
@@ -64,9 +59,7 @@ impl EventualPath {
             latest = latest.min(time.saturating_add(CLOCK_OFFSET_MAX));
             likely = latest;
         }
-        let timeout = age.saturating_add(context.deadline - context.arrived);
-        let must_wait = id.retry_age.is_some() && (is_strict || timeout >= WAITING_TIMEOUT_MIN);
-        let claimed = id.trusted_time.filter(|_| must_wait);
+        let claimed = id.trusted_time.filter(|_| id.retry_age.is_some());
         let prompt_until = claimed.map(|it| it.saturating_add(CLOCK_OFFSET_MAX + bounded(may_lag)));
         AttemptKind::Retry(RetryTimes {
             age,

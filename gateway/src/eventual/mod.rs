@@ -21,9 +21,9 @@ use quorate_eventual::{
 };
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
-use quorate_types::causal::{Dot, KeyState, Update};
+use quorate_types::causal::{Dot, KeyState, TOMBSTONE_EXPIRY, Update};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision};
+use quorate_types::{ConflictPolicy, Copies, Mode, NodeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
@@ -191,7 +191,12 @@ impl EventualPath {
         let shown = write.context.and_then(|sealed| self.causality.shown_dot_of_context(sealed));
         self.causality.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node.value_timestamp();
-        let expiry = write.expiry.to_stored(now, &self.node);
+        let stores_tombstone = write.update == Update::Delete
+            && key_ref.keyspace.options.conflict == ConflictPolicy::LastWriteWins
+            && self.node.catalog().is_upgraded();
+        let expiry = stores_tombstone
+            .then_some(TOMBSTONE_EXPIRY)
+            .or_else(|| write.expiry.to_stored(now, &self.node));
         let mut deadline = context.arrived;
         let mut until = |budget: Option<Duration>| {
             let next = budget.map_or(context.deadline, |budget| deadline + budget);
@@ -205,8 +210,7 @@ impl EventualPath {
             ack: rung.ack,
             deadline: until(rung.budget),
         });
-        let is_strict = write.plan.rungs.iter().all(|rung| rung.strict);
-        let attempt = self.attempt_kind(&write_id(), now, context, is_strict);
+        let attempt = self.attempt_kind(&write_id(), now, context);
         let forwarded = context.forwarded.filter(|_| write.session.has_token());
         let sent_at = forwarded.and_then(|forwarded| self.sent_at_if_late(forwarded));
         let mut request = WriteRequest {

@@ -281,6 +281,10 @@ impl CommittedState for RaftCommittedState {
         self.0.group(range).map_or(Revision::ZERO, |group| group.closed())
     }
 
+    fn oldest_tombstone(&self, range: RangeId) -> Option<Timestamp> {
+        self.0.group(range)?.oldest_tombstone()
+    }
+
     fn may_know_request(&self, range: RangeId, id: RequestId, first_tried: Timestamp) -> bool {
         self.0.group(range).is_some_and(|group| !group.is_new_request(id, first_tried))
     }
@@ -497,11 +501,19 @@ impl CommittedState for RaftCommittedState {
     ) -> Result<Revision, EventualError> {
         let absorb = |items: Vec<(Bytes, Bytes)>, base| {
             let items = items.into_iter().map(|(key, state)| absorb::Item { key, state });
-            command::Operation::Absorb(Absorb { items: items.collect(), base })
+            command::Operation::Absorb(Absorb {
+                items: items.collect(),
+                base,
+                tombstone_horizon: 0,
+            })
         };
         let operation = match proposal {
             Proposal::Absorb { items, base } => absorb(items, base.unwrap_or_default()),
             Proposal::Writes { items, dots } => absorb(items, dots),
+            Proposal::DropTombstones { before } => command::Operation::Absorb(Absorb {
+                tombstone_horizon: before.0,
+                ..Absorb::default()
+            }),
             Proposal::Tentative { key, deltas } => {
                 command::Operation::Tentative(Tentative { key, deltas })
             }

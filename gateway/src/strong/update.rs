@@ -8,6 +8,7 @@ use quorate_proto::internal::{Update, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::Dots;
 use quorate_types::{ExpiryClock, Revision, boxed_future};
+use tokio::time::Instant;
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -48,8 +49,9 @@ impl StrongPath {
         let key_ref =
             KeyRef { keyspace, range: write.range, user_key: &request.key, key: write.key.clone() };
         let seen = self.causality.decode_context(&key_ref, request.context.as_ref())?;
-        if let Some(seen) = seen.as_ref().filter(|_| context.forwarded.is_none()) {
-            self.commit_seen(&key_ref, seen, &write.context).await;
+        if let Some(seen) = &seen {
+            let removes = changes::from_wire(request.change.as_ref())?.removes();
+            self.commit_seen(&key_ref, seen, removes, &write.context).await?;
         }
         let seen: Option<Bytes> = seen.as_ref().map(Dots::to_bytes);
         let operation = || {
@@ -74,15 +76,34 @@ impl StrongPath {
         self.commit_write(&write, operation, respond, resend).await
     }
 
-    /// Tries to commit the tentative writes in a client's context: the log can replace only the parts that it has.
-    async fn commit_seen(&self, key_ref: &KeyRef<'_>, seen: &Dots, context: &Context) {
+    /// Commits the tentative writes in a client's context: the log can replace only the parts that it has.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_CAUGHT_UP` if the update `removes` parts, and the local replica does not get those writes in time. Any other
+    /// update keeps them as siblings. A node without a replica leaves the check to the leader.
+    async fn commit_seen(
+        &self,
+        key_ref: &KeyRef<'_>,
+        seen: &Dots,
+        removes: bool,
+        context: &Context,
+    ) -> Result<(), GatewayError> {
         let (range, key) = (key_ref.range.id, &key_ref.key);
         let group = self.node.group(range);
-        if group.is_none_or(|group| !group.uncommitted(Some(key), seen).is_empty())
+        if let Some(group) = group.as_ref().filter(|_| removes) {
+            let until = context.deadline - (context.deadline - Instant::now()) / 2;
+            let missing = self.causality.await_commits(group, Some(key), seen, until).await;
+            if !missing.is_empty() {
+                return Err(GatewayError::SessionBehind { range, missing: Box::new(missing) });
+            }
+        } else if context.forwarded.is_none()
+            && group.is_none_or(|group| !group.uncommitted(Some(key), seen).is_empty())
             && let Err(error) = self.eventual_store.fence(range, key, context.deadline).await
         {
             tracing::debug!(%range, %error, "failed to fence the context of an update");
         }
+        Ok(())
     }
 
     fn update_response(

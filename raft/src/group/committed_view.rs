@@ -127,8 +127,8 @@ impl Group {
     }
 
     /// Returns a page of committed keys, the dots that the log had seen for every key before the scan, and the key
-    /// at which to resume. The page includes each deleted key whose dots those do not cover. Its keys are in no
-    /// order, and some may lie past the key at which to resume.
+    /// at which to resume. The page includes each deleted key whose dots those do not cover, or that has a
+    /// tombstone. Its keys are in no order, and some may lie past the key at which to resume.
     ///
     /// # Errors
     /// [`EngineError`] if the stored data cannot be read.
@@ -137,20 +137,22 @@ impl Group {
         request: &ScanRequest,
     ) -> Result<(Vec<Bytes>, Dots, Option<Bytes>), EngineError> {
         let (start, end) = self.shared.table.interval();
-        let interval = KeyInterval::new(request.start.clone(), request.end.clone())
-            .intersect(&KeyInterval::new(start, end));
-        let (base, (mut keys, resume)) = {
+        let (range, mut request) = (KeyInterval::new(start, end), request.clone());
+        let interval =
+            KeyInterval::new(request.start.clone(), request.end.clone()).intersect(&range);
+        let (base, pages) = {
             let machine = self.shared.machine.lock();
             let causal = machine.causal();
-            (
-                causal.base(machine.last_revision()),
-                take_page(causal.beyond_keys_in(&interval), request),
-            )
+            let beyond = take_page(causal.beyond_keys_in(&interval), &request);
+            let tombstones = take_page(machine.tombstones().keys_in(&interval), &request);
+            (causal.base(machine.last_revision()), [beyond, tombstones])
         };
-        let mut request = request.clone();
+        let ends = pages.iter().filter_map(|(_, resume)| resume.clone());
+        let resume = if request.reverse { ends.max() } else { ends.min() };
         if let Some(resume) = &resume {
             *(if request.reverse { &mut request.start } else { &mut request.end }) = resume.clone();
         }
+        let mut keys = Vec::from_iter(pages.into_iter().flat_map(|(keys, _)| keys));
         let page = self.shared.table.scan(&request)?;
         keys.extend(page.rows.into_iter().map(|(key, _)| key));
         Ok((keys, base, page.resume.or(resume)))
@@ -164,6 +166,11 @@ impl Group {
         let index = applied.map_or(0, |position| position.index);
         let clock = machine.causal().clock(machine.last_revision());
         (clock.dots().clone(), index)
+    }
+
+    /// The timestamp of the oldest tombstone that the log keeps.
+    pub fn oldest_tombstone(&self) -> Option<Timestamp> {
+        self.shared.machine.lock().tombstones().oldest()
     }
 
     /// Whether this replica has applied no write with this request ID, for certain.

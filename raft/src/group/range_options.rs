@@ -6,7 +6,7 @@ use quorate_cluster::node_clock::NodeClock;
 use quorate_proto::internal::{PrefixLimits, RangeOptions};
 use quorate_types::causal::ExpiryRule;
 use quorate_types::config_keys::{config_folders, history_quota};
-use quorate_types::{Api, PrefixQuota, encode_key};
+use quorate_types::{Api, ConflictPolicy, Mode, PrefixQuota, encode_key};
 
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
 
@@ -26,6 +26,9 @@ pub(crate) fn range_options(
         history: u64::try_from(history).unwrap_or(u64::MAX),
         window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
         expires_with_winner: ExpiryRule::of(keyspace.options.conflict).with_winner,
+        keeps_tombstones: keyspace.options.conflict == ConflictPolicy::LastWriteWins
+            && keyspace.options.mode == Mode::Mixed
+            && view.is_upgraded(),
         quota: range_quota(keyspace),
         prefixes: range_prefix_limits(keyspace),
         stores_lease_history: view.is_upgraded(),

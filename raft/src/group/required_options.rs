@@ -61,6 +61,7 @@ impl Group {
         let applied = machine.options();
         if applied.quota == wanted.quota
             && applied.prefixes == wanted.prefixes
+            && (applied.keeps_tombstones || !wanted.keeps_tombstones)
             && !lacks_policy(wanted, &applied.conflict)
         {
             required.take_if(|it| !has_quotas(it));

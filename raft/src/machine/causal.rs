@@ -9,9 +9,10 @@ use quorate_proto::internal::{Absorb, Tentative};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
     Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value, share_amendments,
+    without_tombstones,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, ExpiryClock, Revision, invariant};
+use quorate_types::{Author, ExpiryClock, Revision, Timestamp, invariant};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
@@ -132,13 +133,14 @@ impl Machine {
         self.causal = CommittedState::default();
     }
 
-    /// A key's committed state, given its current version in the table.
+    /// A key's committed state, given its current version in the table. That of a deleted key may have a tombstone.
     ///
     /// # Errors
     ///
     /// [`EngineError`] if the version cannot be decoded.
     pub fn key_state(&self, key: &[u8], version: Option<Version>) -> Result<KeyState, EngineError> {
-        let live = live_values(key, version)?;
+        let mut live = live_values(key, version)?;
+        live.extend(self.tombstones.get(key));
         Ok(self.causal.state(self.last_revision, key, live))
     }
 
@@ -187,6 +189,7 @@ impl Machine {
         if let Some(base) = base {
             self.causal.merge(revision, &base);
         }
+        self.tombstones.drop_before(Timestamp(absorb.tombstone_horizon));
         Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
     }
 
@@ -203,8 +206,12 @@ impl Machine {
         clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<Vec<(Dot, Value)>, EngineError> {
-        if !self.replaces_flushed_values(key, view, clock) || !store.is_flushed(key) {
-            return self.current_values(key, store.get(key)?);
+        let has_tombstone = self.tombstones.get(key).is_some();
+        if has_tombstone
+            || !self.replaces_flushed_values(key, view, clock)
+            || !store.is_flushed(key)
+        {
+            return self.values_or_tombstone(key, store.get(key)?);
         }
         let is_replaced = |dot| view.context().contains(dot) && !view.is_live(dot);
         invariant!(
@@ -243,7 +250,7 @@ impl Machine {
             return Ok(ApplyOutcome::Nothing);
         };
         let key = tentative.key;
-        let mut live = self.current_values(&key, store.get(&key)?)?;
+        let mut live = self.values_or_tombstone(&key, store.get(&key)?)?;
         if is_planted(Bug::TentativeAsPut) {
             live.clear();
         }
@@ -267,12 +274,15 @@ impl Machine {
         clock: Option<ExpiryClock>,
     ) -> Option<Vec<(Dot, Value)>> {
         share_amendments(&mut joined);
-        let count = joined.len();
+        let (count, tombstone) = (joined.len(), self.tombstone_of(&joined));
         self.drop_expired(&mut joined, clock);
+        if joined.is_empty() {
+            joined.extend(tombstone);
+        }
         (joined.len() == count || !joined.iter().map(|(dot, _)| dot).eq(before)).then_some(joined)
     }
 
-    /// Writes a key's live values to the table.
+    /// Writes a key's live values to the table, without tombstones and the values that those hide.
     pub(super) fn write_live_values(
         &mut self,
         revision: Revision,
@@ -280,6 +290,13 @@ impl Machine {
         live: &[(Dot, Value)],
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
+        if live.iter().any(|(_, value)| value.is_tombstone()) {
+            let left = Vec::from_iter(without_tombstones(live).into_iter().cloned());
+            self.write_live_values(revision, key.clone(), &left, store)?;
+            self.keep_tombstone(&key, if left.is_empty() { live } else { &[] });
+            return Ok(());
+        }
+        self.tombstones.remove(&key);
         // A lease covers only the strong write that attached it, not its siblings.
         if strong_write(live).is_none() {
             self.leases.detach(&key);
@@ -315,7 +332,7 @@ impl Machine {
                 self.current_values(&key, Some(version))?
             }
             // A plain version has no siblings, so the lease covers all of it.
-            Some(_) | None => return self.remove(revision, key, store),
+            Some(_) | None => return self.remove_ended(revision, key, store),
         };
         if let (Some(leased), false) = (strong_write(&live), is_planted(Bug::EndSiblings)) {
             let (dot, value) = live.remove(leased);
@@ -326,16 +343,16 @@ impl Machine {
             // Otherwise a deadline has hidden the leased value, and its siblings stay.
             live.clear();
         }
-        let is_gone = live.is_empty();
-        self.write_live_values(revision, key, &live, store)?;
-        Ok(is_gone)
+        if live.is_empty() {
+            return self.remove_ended(revision, key, store).map(|_| true);
+        }
+        self.write_live_values(revision, key, &live, store).map(|()| false)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use quorate_proto::internal::{Command, absorb, command::Operation};
-    use quorate_types::Timestamp;
 
     use super::*;
     use crate::machine::plain_store::PlainStore;
@@ -350,7 +367,11 @@ mod tests {
 
     fn absorb(machine: &mut Machine, store: &mut PlainStore, view: &KeyState) {
         let items = vec![absorb::Item { key: KEY, state: view.encode() }];
-        let operation = Operation::Absorb(Absorb { items, base: view.context().to_bytes() });
+        let operation = Operation::Absorb(Absorb {
+            items,
+            base: view.context().to_bytes(),
+            tombstone_horizon: 0,
+        });
         machine.apply(Command { operation: Some(operation), ..Command::default() }, store).unwrap();
     }
 

@@ -112,14 +112,15 @@ impl Machine {
         plan(ConflictPolicy::Siblings, &Limits::default(), &state, source, &put).map(drop)
     }
 
-    /// The outcome counts the key as deleted only if no value is left.
+    /// The outcome counts the key as deleted only if no value is left. A tombstone is later than all committed values, so
+    /// it leaves none.
     pub(super) fn apply_delete(
         &mut self,
         revision: Revision,
         write: Write,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let kept = if write.keeps_unseen {
+        let kept = if write.keeps_unseen && !self.options.keeps_tombstones {
             self.unseen(&write, || store.get(&write.key))?
         } else {
             Unseen::default()
@@ -127,6 +128,7 @@ impl Machine {
         self.record_replaced(revision, &write.key, &write.seen);
         let mut deleted = 0;
         if kept.values.is_empty() {
+            self.record_delete(revision, &write.key);
             deleted = u64::from(self.remove(revision, write.key, store)?);
         } else if kept.values.len() < kept.before {
             self.write_live_values(revision, write.key, &kept.values, store)?;

@@ -298,7 +298,7 @@ impl Access<'_> {
 }
 
 fn has_value(delta: &Bytes) -> bool {
-    Delta::decode(delta).is_ok_and(|it| it.value.is_some())
+    Delta::decode(delta).is_ok_and(|it| it.adds_value())
 }
 
 /// The revision after `revision`, unless `bug` is planted.

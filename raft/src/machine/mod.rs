@@ -36,6 +36,7 @@ pub(crate) mod shared_quota;
 mod sizes;
 mod store;
 mod successors;
+mod tombstones;
 pub mod transactions;
 mod ttl;
 mod unique;
@@ -67,6 +68,7 @@ use self::recent_transactions::RecentTransactions;
 use self::rejections::RecentRejections;
 pub use self::store::{AppliedAttempt, Store};
 pub use self::successors::successor_meta;
+use self::tombstones::Tombstones;
 use self::transactions::Transactions;
 
 /// Metadata key of the state machine's own record.
@@ -98,6 +100,7 @@ pub struct Machine {
     usage: quota::Usage,
     causal: CommittedState,
     flushed_dots: causal::FlushedDots,
+    tombstones: Tombstones,
     transactions: Transactions,
     recent_transactions: RecentTransactions,
     hold: successors::LogHold,
@@ -135,6 +138,7 @@ impl Default for Machine {
             usage: quota::Usage::default(),
             causal: CommittedState::default(),
             flushed_dots: causal::FlushedDots::default(),
+            tombstones: Tombstones::default(),
             transactions: Transactions::default(),
             recent_transactions: RecentTransactions::default(),
             hold: successors::LogHold::default(),
@@ -194,6 +198,7 @@ impl Machine {
             } else if machine.leases.restore(&name, &value)?
                 || machine.leases.past.restore(&name, &value)?
                 || machine.transactions.restore(&name, &value)?
+                || machine.tombstones.restore(&name, &value)?
                 || machine.restore_etcd(&name, &value)?
             {
                 continue;
@@ -251,6 +256,7 @@ impl Machine {
         }
         records.extend(self.leases.take_meta());
         records.extend(self.leases.past.take_meta(stores_lease_history));
+        records.extend(self.tombstones.take_meta());
         records.extend(self.transactions.take_meta());
         if let (Some(revisions), false) = (&mut self.etcd, is_planted(Bug::ForgetRevisions)) {
             records.extend(revisions.take_meta());

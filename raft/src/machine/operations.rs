@@ -202,6 +202,7 @@ impl Machine {
         store: &mut dyn Store,
     ) {
         self.leases.record_write(&write);
+        self.tombstones.remove(&write.key);
         if let Some(at) = expiry {
             self.expiry.insert(at, write.key.clone());
         }
@@ -247,6 +248,7 @@ impl Machine {
         if conditional.delete {
             if current.is_some() {
                 self.leases.detach(&write.key);
+                self.record_delete(revision, &write.key);
                 store.delete(write.key, revision);
             }
         } else if !conditional.amendments.is_empty() {
@@ -322,6 +324,7 @@ impl Machine {
         for key in keys {
             expired += u64::from(may_hide && self.visible(&key, store)?.is_none());
             self.leases.detach(&key);
+            self.record_delete(revision, &key);
             store.delete(key, revision);
         }
         Ok(ApplyOutcome::Written { deleted: all - expired, unseen: expired })
@@ -359,6 +362,7 @@ impl Machine {
                 }
                 Some(transaction_operation::Operation::Delete(key)) => {
                     reader.invalidate(&key);
+                    self.record_delete(revision, &key);
                     TxnResult {
                         found: self.remove(revision, key, store)?,
                         revision,

@@ -52,6 +52,7 @@ impl Machine {
             let is_listed = current.revision == item.revision && current.expiry == Some(item.at);
             if is_listed && current.causal.is_none() || is_planted(Bug::ExpireNewer) {
                 self.leases.detach(&item.key);
+                self.keep_tombstone(&item.key, &super::live_values(&item.key, Some(current))?);
                 store.delete(item.key, revision);
                 deleted += 1;
             } else if current.causal.is_some() {
@@ -85,7 +86,9 @@ impl Machine {
         let mut live = self.current_values(&key, Some(version))?;
         let rule = ExpiryRule { whole_counters, with_winner: self.options.expires_with_winner };
         rule.remove_expired(&mut live, |it| it.expiry == Some(Timestamp(at)));
-        if live.len() < stored {
+        if live.is_empty() {
+            self.remove_ended(revision, key, store)?;
+        } else if live.len() < stored {
             self.write_live_values(revision, key, &live, store)?;
         }
         Ok(live.is_empty())

@@ -11,6 +11,7 @@ use super::causal::{BEYOND_PREFIX, META_CLOCK};
 use super::expiry::ExpiryIndex;
 use super::lease_history::HistoryRecord;
 use super::leases::{parse_attachment_record, parse_lease_record};
+use super::tombstones::TOMBSTONE_PREFIX;
 use super::transactions::{decision_home, is_finished_record};
 use super::{CorruptMeta, META_RECORD, Machine, WINDOW_PREFIX};
 
@@ -140,7 +141,9 @@ pub fn successor_meta(
                 }
                 (None, None) => match (parse_attachment_record(name), name.first()) {
                     (Some(key), _) => contains_key(successor, key),
-                    (None, Some(&BEYOND_PREFIX)) => contains_key(successor, &name[1..]),
+                    (None, Some(&(BEYOND_PREFIX | TOMBSTONE_PREFIX))) => {
+                        contains_key(successor, &name[1..])
+                    }
                     (None, _) => false,
                 },
             };

@@ -65,6 +65,7 @@ impl Machine {
     ) -> Result<(), EngineError> {
         let lifetime = Lifetime { timestamp: revision.into(), expiry: expiry.map(Timestamp) };
         if write.expires_at != 0 && clock.is_some_and(|it| it.has_expired(lifetime)) {
+            self.record_delete(revision, &write.key);
             return self.remove(revision, write.key, store).map(drop);
         }
         self.put(revision, revision, write, expiry, store);
@@ -89,7 +90,7 @@ impl Machine {
         let visible = state.visible(policy, now);
         if visible.is_empty() {
             if self.policy.is_some() {
-                self.remove(revision, touch.key, store)?;
+                self.remove_ended(revision, touch.key, store)?;
             }
             return Ok(ApplyOutcome::Compared { succeeded: false, current: None });
         }

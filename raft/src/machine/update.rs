@@ -8,7 +8,8 @@ use quorate_proto::changes;
 use quorate_proto::internal::Update;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Delta, Dot, Dots, LadderDeltas, LogWrite, Part, Update as Change, Value, share_amendments,
+    Delta, Dot, Dots, LadderDeltas, LogWrite, Part, Update as Change, Value, has_value,
+    share_amendments,
 };
 use quorate_types::{ExpiryClock, Revision, Timestamp};
 
@@ -34,7 +35,7 @@ impl Machine {
         };
         let now = ExpiryClock { now: first.into(), lead: write.lead };
         let key = update.key;
-        let before = self.current_values(&key, store.get(&key)?)?;
+        let before = self.values_or_tombstone(&key, store.get(&key)?)?;
         let whole_key = matches!(write.update, Change::Put(_) | Change::Delete)
             .then(|| self.causal.seen(Revision(first.0 - 1), &key));
         let mut after = match self.causal.write(first, &key, before.clone(), write) {
@@ -71,7 +72,7 @@ impl Machine {
             is_linearizable: after.is_linearizable,
             replaced: Box::new(replaced),
             context,
-            has_deleted_key: existed && after.live.is_empty(),
+            has_deleted_key: existed && !has_value(&after.live),
             live: if matches!(results, Results::Wanted) { after.live } else { Vec::new() },
         })
     }
@@ -84,7 +85,8 @@ impl Machine {
         current: Option<Version>,
     ) -> Result<Vec<(Dot, Value)>, EngineError> {
         let key = &update.key;
-        let (before, mut causal) = (self.current_values(key, current)?, self.causal.for_key(key));
+        let (before, mut causal) =
+            (self.values_or_tombstone(key, current)?, self.causal.for_key(key));
         let after = if update.change.is_none() {
             let put = update.deltas.first().and_then(|it| Delta::decode(it).ok());
             put.and_then(|put| causal.overwrite(revision, key, &put))
@@ -92,7 +94,7 @@ impl Machine {
             let write = decode(update, revision);
             write.and_then(|it| Some(causal.write(revision, key, before.clone(), it).ok()?.live))
         };
-        Ok(after.unwrap_or(before))
+        Ok(Some(after.unwrap_or(before)).filter(|live| has_value(live)).unwrap_or_default())
     }
 
     /// Applies the attempt of a put that replaces all values. Like a linearizable put, it reads nothing.

@@ -32,6 +32,13 @@ pub struct Lifetime {
     pub expiry: Option<Timestamp>,
 }
 
+impl Lifetime {
+    /// The time from which the value may be removed: its expiry, or the time of a tombstone's delete.
+    pub fn removal_time(self) -> Option<Timestamp> {
+        self.expiry.map(|at| if at == super::TOMBSTONE_EXPIRY { self.timestamp } else { at })
+    }
+}
+
 /// The amounts of one counter that expire together.
 pub(super) struct Window {
     /// Positions in the list given to [`windows`].
@@ -174,8 +181,9 @@ impl ExpiryRule {
     /// `deadline` is the node's time minus `CLOCK_OFFSET_MAX`, and the node's clock must be known to be within
     /// bounds. Reads hide expired values earlier, independently of this function.
     pub fn expire(self, clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Record> {
-        let left = self.unexpired(&record.live, deadline.into()).cloned().collect();
-        super::join::keep_only(clock, record, left)
+        let mut left = Vec::from_iter(record.live().cloned());
+        self.remove_expired(&mut left, |it| it.removal_time().is_some_and(|at| at <= deadline));
+        super::join::keep_only(clock, record, left.into_iter().collect())
     }
 }
 

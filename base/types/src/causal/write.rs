@@ -111,6 +111,19 @@ impl Update {
         }
     }
 
+    /// Whether it removes a key, a field or an element.
+    pub fn removes(&self) -> bool {
+        match self {
+            Self::Delete | Self::Remove(_) => true,
+            Self::Fields(fields) => fields.iter().any(|(_, update)| update.removes()),
+            Self::Put(_)
+            | Self::PutLatest(_)
+            | Self::Increment(_)
+            | Self::Add(_)
+            | Self::Assigned(_) => false,
+        }
+    }
+
     /// The operation's name in error messages.
     pub const fn as_str(&self) -> &'static str {
         match self {

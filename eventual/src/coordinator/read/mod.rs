@@ -25,7 +25,7 @@ use quorate_proto::internal::{
     Fetch, Fetched, Join, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
 };
-use quorate_types::causal::{Dots, KeyState};
+use quorate_types::causal::{Dots, KeyState, has_value};
 use quorate_types::{Copies, NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -204,7 +204,7 @@ impl Reader {
         let missing = reading.catch_up(request).await?;
         let done = reading.join(log_timeout.is_some() && !is_behind_log)?;
         invariant!(
-            !done.tally.primaries.is_empty() || done.state.live().len() > 0,
+            !done.tally.primaries.is_empty() || has_value(done.state.live()),
             "only a primary can report that a key is absent"
         );
         // A stand-in that responded in place of a primary does not receive other writes.
@@ -682,7 +682,7 @@ impl ReadOperation {
             tally.add(replica_response.node, replica_response.is_primary);
         }
         let partial = tally.primaries.is_empty();
-        let visible = self.joined().filter(|state| !partial || state.live().len() > 0);
+        let visible = self.joined().filter(|state| !partial || has_value(state.live()));
         let Some(state) = visible else {
             return Err(EventualError::AbsenceUnknown { range: self.range });
         };

@@ -8,7 +8,7 @@
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_proto::internal::Fetch;
-use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, Update};
+use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, Update, has_value};
 use quorate_types::{ConflictPolicy, probe};
 use tokio::time::{Instant, timeout_at};
 
@@ -92,7 +92,7 @@ impl LocalWriter<'_> {
         let mut state = state.clone();
         state.join_deltas(deltas);
         if self.request.update == Update::Delete {
-            return state.live().len() > 0;
+            return has_value(state.live());
         }
         let own = state.live().find(|(dot, _)| deltas.iter().any(|it| it.dot == *dot));
         self.placement.policy == ConflictPolicy::LastWriteWins

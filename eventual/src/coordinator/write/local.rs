@@ -212,14 +212,18 @@ impl LocalWriter<'_> {
     /// writes after its first attempt, nor older than those before.
     fn stamp(&self) -> WriteMetadata {
         let request = self.request;
-        let (timestamp, is_retry) = match (self.search, request.attempt) {
+        let (mut timestamp, is_retry) = match (self.search, request.attempt) {
             _ if !request.update.is_repeatable() => (request.timestamp, false),
             (SearchResult::Unconfirmed, AttemptKind::Retry(times)) => (times.timestamp, true),
             (search, _) => (request.timestamp, matches!(search, SearchResult::Denied)),
         };
         let delay_ms = request.timestamp.saturating_duration_since(timestamp).as_millis() + 1;
         let delay_ms = if is_retry { u32::try_from(delay_ms).unwrap_or(u32::MAX) } else { 0 };
-        let attempt = self.tag.map(|tag| Attempt { tag, delay_ms });
+        let mut attempt = self.tag.map(|tag| Attempt { tag, delay_ms });
+        if request.stores_tombstone() {
+            // Two copies of a delete do no harm, but a delayed one must not hide the values that it keeps.
+            (attempt, timestamp) = (None, timestamp.min(request.sent_at.unwrap_or(timestamp)));
+        }
         WriteMetadata { timestamp, expiry: request.expiry, author: request.author, attempt }
     }
 

@@ -13,6 +13,7 @@ mod logged;
 mod overlap;
 mod planning;
 mod proposal;
+mod removals;
 mod replicate;
 pub(crate) mod replicator;
 mod route;
@@ -262,8 +263,8 @@ impl Writer {
         }
         let mut route = self.route(request, placed, &search, earliest);
         let PlacedWrite { placement, replica, rungs, .. } = &mut *placed;
-        let is_changing_role = placement.change.is_pending
-            && !(placement.holders.is_primary(self.host.node) && replica.is_filled());
+        let has_replica = placement.holders.is_primary(self.host.node) && replica.is_filled();
+        let is_changing_role = placement.change.is_pending && !has_replica;
         let mut collected = CollectedState::default();
         if route >= Route::Logged
             && overlap::must_collect(request, placement, rungs, is_changing_role)
@@ -275,6 +276,14 @@ impl Writer {
             let is_unavailable = collected.is_behind_log && request.strong.is_empty();
             let earliest = if is_unavailable { Route::Dynamo } else { route };
             route = self.route(request, placed, &search, earliest).max(route);
+        }
+        if !has_replica
+            && collected.primaries.unwrap_or(0) == 0
+            && request.update.removes()
+            && request.seen.is_none()
+            && !matches!(search, SearchResult::Found(_))
+        {
+            Box::pin(self.find_removed(request, placed, &mut known)).await?;
         }
         let required_copies = recount(&mut placed.rungs, &placed.placement)?;
         invariant!(
@@ -288,8 +297,8 @@ impl Writer {
         Ok(Findings { known, search, route, session_missing, collected, required_copies })
     }
 
-    /// Fetches the key's state from replicas that have the session's awaited writes. Also returns the writes that
-    /// no replica had in time.
+    /// Fetches the key's state from replicas that have the session's awaited writes, or the context of a removal of parts.
+    /// Also returns the session's writes that no replica had in time.
     async fn fetch_session_state(
         &self,
         request: &WriteRequest,
@@ -297,9 +306,6 @@ impl Writer {
         let SessionDots { replaced, awaited, .. } = &request.session;
         let needs_lookup = request.update == Update::Delete && !replaced.is_empty();
         let (mut state, mut missing) = (KeyState::default(), Dots::new());
-        if request.seen.is_some() {
-            return Ok((state, missing));
-        }
         // Boxed, to keep the future of every other write small.
         let read = |wanted, deadline| {
             Box::pin(self.reader.read(ReadRequest {
@@ -311,6 +317,14 @@ impl Writer {
                 deadline,
             }))
         };
+        if let Some(seen) = &request.seen {
+            // Only a replica that has a dot can tell which element or field it belongs to.
+            if request.update.removes() && request.update != Update::Delete {
+                let wanted = SessionRequirement { dots: seen.clone(), best_effort_after: None };
+                state = read(wanted, request.last_deadline()).await?.state;
+            }
+            return Ok((state, missing));
+        }
         if !awaited.dots.is_empty() {
             (state, missing) = match read(awaited.clone(), request.last_deadline()).await {
                 Ok(found) => (found.state, found.missing),

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_types::ExpiryClock;
 use quorate_types::causal::{
     Context, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext, WriteSource,
@@ -61,7 +62,14 @@ pub(super) fn plan_write(
     let mut deltas = plan_deltas(input, &later)?;
     let is_self_contained = make_self_contained(input, &mut deltas, read_committed)?;
     let clock = ExpiryClock { now: request.timestamp, lead: input.lead };
-    let is_removed = |dot| deltas.iter().any(|delta| delta.context.contains(dot));
+    let mut hidden = Dots::new();
+    if request.stores_tombstone() {
+        deltas.iter_mut().for_each(|delta| delta.value = Some(Bytes::new()));
+        let older = view.live().filter(|(_, value)| value.timestamp < request.timestamp);
+        hidden = older.map(|(dot, _)| *dot).filter(|dot| !later.contains(*dot)).collect();
+    }
+    let is_removed =
+        |dot| hidden.contains(dot) || deltas.iter().any(|delta| delta.context.contains(dot));
     let removal = (request.update == Update::Delete)
         .then(|| Removal::classify(placement.policy, view, is_removed, clock));
     let may_reach_log = !request.strong.is_empty()

@@ -238,7 +238,7 @@ pub enum GatewayError {
     },
     /// The log has not committed all writes that the session has seen. No effect.
     #[error(
-        "the log of range {range} has not yet committed all writes that the session has seen: missing {missing}"
+        "the log of range {range} has not yet committed all writes that the session or context has seen: missing {missing}"
     )]
     SessionBehind {
         /// The range whose log is behind.

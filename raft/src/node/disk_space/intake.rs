@@ -13,7 +13,7 @@ use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::eventual_request::Request;
 use quorate_storage::engine::SPACE_FACTOR;
-use quorate_types::causal::{Delta, KeyState};
+use quorate_types::causal::{Delta, KeyState, has_value};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -139,7 +139,7 @@ fn has_data(entry: &wire::Entry) -> bool {
         return false;
     };
     let operation = command.decode().ok().and_then(|command| command.operation);
-    let is_deleted = |state: &Bytes| KeyState::decode(state).is_ok_and(|it| it.live().len() == 0);
+    let is_deleted = |state: &Bytes| KeyState::decode(state).is_ok_and(|it| !has_value(it.live()));
     match operation {
         Some(Operation::Absorb(absorb)) => !absorb.items.iter().all(|it| is_deleted(&it.state)),
         Some(Operation::Tentative(write)) => !write.deltas.iter().all(is_removal),
@@ -148,5 +148,5 @@ fn has_data(entry: &wire::Entry) -> bool {
 }
 
 fn is_removal(delta: &Bytes) -> bool {
-    Delta::decode(delta).is_ok_and(|it| it.value.is_none())
+    Delta::decode(delta).is_ok_and(|it| !it.adds_value())
 }

@@ -7,6 +7,7 @@ mod log_first;
 mod moves;
 mod pairs;
 mod parts;
+mod removals;
 mod replica_counts;
 mod retries;
 mod sessions;

@@ -423,25 +423,20 @@ fn a_first_attempt_that_would_look_prompt_erases_nothing_after_its_retry() {
 }
 
 #[test]
-fn a_retry_with_a_short_timeout_does_not_wait_for_its_first_attempt_unless_it_is_strict() {
+fn a_retry_without_the_time_to_wait_for_its_first_attempt_times_out() {
     with_cluster(45, async |world| {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         world.isolate(keyspace.followers[0]);
         sleep(SETTLE).await;
-        for (at, succeeds) in [("eventual:one", true), ("eventual:quorum,strict", false)] {
+        for at in ["eventual:one", "eventual:quorum,strict"] {
             let id =
                 v1::RequestId { clock: v1::ClientClock::Estimated.into(), ..keyspace.new_id() };
             sleep(Duration::from_millis(100)).await;
             let retry = v1::RequestId { retry_age_us: Some(100_000), ..id };
             let request = requests::put(&keyspace.name, at, "v").at(at).with_id(retry).untyped();
             let timeout = Duration::from_millis(300);
-            match world.request_with_timeout(keyspace.leader, timeout, request).await {
-                Ok(Response::Put(put)) if succeeds => {
-                    assert_eq!(put.receipt.unwrap().fallback, "retry");
-                }
-                Err(error) if !succeeds => assert_eq!(error.to_string(), "the request timed out"),
-                other => panic!("{at}: {other:?}"),
-            }
+            let sent = world.request_with_timeout(keyspace.leader, timeout, request).await;
+            assert_eq!(sent.unwrap_err().to_string(), "the request timed out", "{at}");
         }
     });
 }
