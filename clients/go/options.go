@@ -124,7 +124,7 @@ func TTL(ttl time.Duration) Option {
 }
 
 // KeepTTL makes an existing key keep its expiry, and its lease unless WithLease is set. TTL then applies only to a new
-// key. It is linearizable only. For Put and CompareAndSet.
+// key, which needs a TTL or a lease (KEY_NOT_FOUND). It is linearizable only. For Put and CompareAndSet.
 func KeepTTL() Option {
 	return Option{"KeepTTL", puts | swaps, func(s *settings) error { s.keepTTL = true; return nil }}
 }

@@ -147,6 +147,7 @@ impl CacheScanner {
             session: SessionDots::default(),
             sent_at: None,
             prompt_until: None,
+            read_at: quorate_types::Revision::ZERO,
             attempt: quorate_eventual::AttemptKind::First,
             expiry: None,
             timestamp: self.node.clock(),

@@ -29,6 +29,7 @@ mod dots;
 mod encoding;
 mod evaluate;
 mod expiry;
+mod hidden_values;
 mod intervals;
 mod join;
 mod log_write;
@@ -49,7 +50,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ParseError;
 
-pub use amendment::{Amendments, share_amendments};
+pub use amendment::{Amendments, follow_touch, share_amendments, touch_since};
 pub use attempt::{Attempt, WriteTag, count_writes, hidden_copies, with_copies};
 pub use basis::narrow_contexts;
 pub use batch::accept_all;
@@ -61,6 +62,7 @@ pub use dots::Dots;
 pub use encoding::DecodeError;
 pub use evaluate::{EvaluateError, Field, Reading, VisibleValue, evaluate};
 pub use expiry::{ExpiryRule, Lifetime};
+pub use hidden_values::HIDDEN_VALUES_MAX;
 pub use intervals::Intervals;
 pub use join::{JoinOutcome, accept, join_key, join_range, settle};
 pub use log_write::{LadderDeltas, LogWrite, LogWriteResult};

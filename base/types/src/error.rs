@@ -153,6 +153,8 @@ reasons! {
     TokenInvalid = "TOKEN_INVALID",
     /// The key's range has moved.
     RangeMoved = "RANGE_MOVED",
+    /// The key does not exist: for a write that keeps its TTL and has none for a new key, or over HTTP.
+    KeyNotFound = "KEY_NOT_FOUND",
     /// The lease does not exist: it was never granted, was revoked, or has expired.
     LeaseNotFound = "LEASE_NOT_FOUND",
     /// Too many leases in a range, or too many keys attached to one lease.

@@ -4,6 +4,7 @@
 //! expiry are in revision time. The values from before the lead began must still get their whole TTL, so
 //! the wall clock decides for all values but those whose timestamp it has not reached.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::causal::Lifetime;
@@ -82,6 +83,49 @@ impl ExpiryClock {
     pub fn wall_expiry(self, lifetime: Lifetime) -> Option<Timestamp> {
         let lead = self.time_for(lifetime).saturating_duration_since(self.wall());
         Some(lifetime.expiry?.saturating_sub(lead))
+    }
+}
+
+/// What a session has seen expire, during one of its requests. All times are by the wall clock.
+#[derive(Debug)]
+pub struct SeenExpiries {
+    /// The latest expiry that earlier requests have seen pass; zero: none.
+    earlier: Timestamp,
+    /// The latest one that this request has seen pass, in microseconds since the epoch.
+    latest: AtomicU64,
+}
+
+impl SeenExpiries {
+    /// For a request whose session has seen values expire up to `earlier`.
+    pub fn new(earlier: Timestamp) -> SeenExpiries {
+        SeenExpiries { earlier, latest: AtomicU64::new(0) }
+    }
+
+    /// The latest expiry that earlier requests have seen pass; zero: none.
+    pub fn earlier(&self) -> Timestamp {
+        self.earlier
+    }
+
+    /// The latest expiry that this request has seen pass; zero: none.
+    pub fn latest(&self) -> Timestamp {
+        Timestamp(self.latest.load(Ordering::Relaxed))
+    }
+
+    /// Records that the request has hidden a value as expired.
+    pub fn record(&self, clock: ExpiryClock, lifetime: Lifetime) {
+        let at = clock.wall_expiry(lifetime).map_or(0, |at| at.0);
+        self.latest.fetch_max(at, Ordering::Relaxed);
+    }
+
+    /// Whether a value expires no later than one that an earlier request has seen expired.
+    pub fn covers(&self, clock: ExpiryClock, lifetime: Lifetime) -> bool {
+        clock.wall_expiry(lifetime).is_some_and(|at| at <= self.earlier)
+    }
+
+    /// A node's clock, set forward if it is behind what earlier requests have seen.
+    pub fn advance(&self, clock: ExpiryClock) -> ExpiryClock {
+        let lag = self.earlier.saturating_duration_since(clock.wall());
+        ExpiryClock { now: clock.now.saturating_add(lag), ..clock }
     }
 }
 

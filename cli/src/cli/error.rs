@@ -305,6 +305,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         | Reason::RangeMoved
         | Reason::RangesSpanned
         | Reason::CounterOverflow
+        | Reason::KeyNotFound
         | Reason::LeaseNotFound
         | Reason::LeaseLimit
         | Reason::ResponseTooLarge

@@ -79,9 +79,10 @@ impl Exit {
             | Reason::ContextInvalid
             | Reason::PolicyMismatch
             | Reason::NotImplemented => Self::Usage,
-            Reason::KeyspaceNotFound | Reason::IndexNotFound | Reason::LeaseNotFound => {
-                Self::NotFound
-            }
+            Reason::KeyspaceNotFound
+            | Reason::IndexNotFound
+            | Reason::KeyNotFound
+            | Reason::LeaseNotFound => Self::NotFound,
             Reason::KeyspaceExists
             | Reason::CompareFailed
             | Reason::AlreadyExists
@@ -255,7 +256,15 @@ mod tests {
                     Reason::NotImplemented,
                 ],
             ),
-            (3, &[Reason::KeyspaceNotFound, Reason::IndexNotFound, Reason::LeaseNotFound]),
+            (
+                3,
+                &[
+                    Reason::KeyspaceNotFound,
+                    Reason::IndexNotFound,
+                    Reason::KeyNotFound,
+                    Reason::LeaseNotFound,
+                ],
+            ),
             (
                 4,
                 &[

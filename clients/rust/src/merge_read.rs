@@ -13,7 +13,8 @@ use crate::writes::Expiry;
 /// The values of a key, read in order to replace them. See [`Client::read_for_merge`].
 ///
 /// The new value expires with the last of the values that it is made from, never if one of them is permanent, and with
-/// the lease of any of them. The TTL of the options replaces that expiry, and their lease that lease.
+/// the lease of any of them. The TTL of the options replaces that expiry, and their lease that lease. If the key is touched
+/// after the read, the new value has the expiry of that touch.
 #[derive(Debug)]
 pub struct MergeRead<'a> {
     client: &'a Client,

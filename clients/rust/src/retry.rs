@@ -183,6 +183,7 @@ pub(crate) fn is_transient(error: &ServerError) -> bool {
             | Reason::PolicyMismatch
             | Reason::TooManySiblings
             | Reason::CounterOverflow
+            | Reason::KeyNotFound
             | Reason::LeaseNotFound
             | Reason::LeaseLimit
             | Reason::ResponseTooLarge

@@ -73,7 +73,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put).
+    /// As [`put`](Self::put); reason `KEY_NOT_FOUND` if a new key would have neither a TTL nor a lease.
     pub async fn put_keeping_ttl(
         &self,
         key: impl Into<Bytes>,

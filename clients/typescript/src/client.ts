@@ -83,7 +83,7 @@ export interface PutOptions extends WriteOptions, TtlOptions {
   lease?: Lease | bigint;
   /**
    * An existing key keeps its expiry, and its lease unless `lease` is set. The time to live then applies only to a new
-   * key. Linearizable only.
+   * key, which needs a time to live or a lease (`KEY_NOT_FOUND`). Linearizable only.
    */
   keepTtl?: boolean;
 }

@@ -313,7 +313,11 @@ mod tests {
     }
 
     fn state(live: Dot, is_retry: bool, dead: Dot) -> KeyState {
-        let attempt = Some(Attempt { tag: WriteTag::new(7), delay_ms: is_retry.into() });
+        let attempt = Some(Attempt {
+            tag: WriteTag::new(7),
+            delay_ms: is_retry.into(),
+            read_at: quorate_types::Revision::ZERO,
+        });
         let context = Dots::from_iter([dead]);
         Delta { value: Some("v".into()), attempt, context, ..Delta::no_op(live) }.state()
     }

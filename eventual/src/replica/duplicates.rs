@@ -55,7 +55,10 @@ mod tests {
         let ((_, replica), key, tag) = (replicas(false), Bytes::from("k"), WriteTag::new(7));
         let [first, retry] = [2, 3].map(|disk| Dot::new(Actor { disk, start: 1 }, 1));
         replica.attempts.record(&key, tag, KnownAttempt::of_value(first, false));
-        let (attempt, context) = (Some(Attempt { tag, delay_ms: 1 }), Dots::from_iter([first]));
+        let (attempt, context) = (
+            Some(Attempt { tag, delay_ms: 1, read_at: quorate_types::Revision::ZERO }),
+            Dots::from_iter([first]),
+        );
         let delta = Delta { value: Some("v".into()), attempt, context, ..Delta::no_op(retry) };
         replica.receive(&[Step::Join { key: key.clone(), state: delta.state().encode() }]).unwrap();
         let is_live = || {

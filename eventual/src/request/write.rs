@@ -63,6 +63,8 @@ pub struct WriteRequest {
     pub attempt: super::AttemptKind,
     /// The time from which the value is hidden. A delete with [`TOMBSTONE_EXPIRY`] stores a tombstone.
     pub expiry: Option<Timestamp>,
+    /// For a merge that keeps the expiry that it has read: the log's revision at that read; otherwise zero.
+    pub read_at: Revision,
     /// When it was written, by the coordinator's hybrid clock.
     pub timestamp: Timestamp,
     /// The user who wrote it.

@@ -37,6 +37,7 @@ pub fn write_request(range: RangeId, key: Bytes, update: Update, rung: WriteRung
         session: SessionDots::default(),
         sent_at: None,
         prompt_until: None,
+        read_at: quorate_types::Revision::ZERO,
         attempt: quorate_eventual::AttemptKind::First,
         expiry: None,
         timestamp: Timestamp(1_700_000_000_000_000),

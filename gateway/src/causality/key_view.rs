@@ -17,9 +17,10 @@ use quorate_types::causal::{
     Context as Seen, ContextSource, Dot, Dots, KeyState, Value, has_value, log_dot, part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId, Revision};
+use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId, Revision, probe};
 
 use crate::causality::row::row;
+use crate::causality::session::Session;
 use crate::causality::{Causality, typed};
 use crate::planted_bugs;
 use crate::request::context::Context;
@@ -41,6 +42,8 @@ pub(crate) struct KeyView {
     pub(crate) context: Bytes,
     /// The dots of the context, if the key was read from committed state.
     pub(crate) seen: Option<Dots>,
+    /// The values that it hides as expired, and that `context` leaves out; see [`KeyState::hidden_values`].
+    pub(crate) hidden: Dots,
 }
 
 impl KeyView {
@@ -156,20 +159,63 @@ impl Causality {
     ) -> Result<KeyView, GatewayError> {
         let (version, seen) = group.version_and_seen(&key_ref.key).map_err(from_engine_error)?;
         let range = group.range_id();
-        let source = match &version {
+        let mut view = self.version_view(key_ref, version.clone(), reader)?;
+        view.context = match version {
+            None => self.seal_context(key_ref, &seen, ContextSource { range, shown: None }),
             // The usual case needs no decoding.
-            Some(it) if it.causal.is_none() && it.expiry.is_none() => {
-                ContextSource { range, shown: Some(log_dot(Revision(it.revision))) }
+            Some(it) if it.causal.is_none() && view.entry.is_some() => {
+                let shown = Some(log_dot(Revision(it.revision)));
+                self.seal_context(key_ref, &seen, ContextSource { range, shown })
             }
-            _ => {
-                let live = live_values(&key_ref.key, version.clone()).map_err(from_engine_error)?;
-                self.context_source(range, live.iter())
+            Some(it) => {
+                let live =
+                    live_values(&key_ref.key, Some(it.clone())).map_err(from_engine_error)?;
+                let state = KeyState::new(live, seen.clone());
+                if state.live().any(|(_, value)| value.expiry.is_some()) {
+                    // The reader's clock has advanced, so this hides at least what the view does.
+                    let shown = reader.values(&key_ref.key, it).map_err(from_engine_error)?;
+                    let is_hidden = |dot: Dot, _: &Value| {
+                        shown.binary_search_by_key(&dot, |(dot, _)| *dot).is_err()
+                    };
+                    view.hidden = state.hidden_values(key_ref.keyspace.options.conflict, is_hidden);
+                }
+                self.reader_context(key_ref, range, &state, &view.hidden)
             }
         };
-        let mut view = self.version_view(key_ref, version, reader)?;
-        view.context = self.seal_context(key_ref, &seen, source);
         view.seen = Some(seen);
         Ok(view)
+    }
+
+    /// A key in the eventual store as a session's get returns it, with its context.
+    pub(crate) fn eventual_key_view(
+        &self,
+        key_ref: &KeyRef<'_>,
+        state: &KeyState,
+        session: &Session,
+    ) -> Result<KeyView, GatewayError> {
+        let policy = key_ref.keyspace.options.conflict;
+        let now = self.read_clock(session, policy, state);
+        let mut view = self.key_view_at(key_ref, state, now)?;
+        view.hidden = state.hidden_values(policy, |_, value| !value.is_visible(now));
+        view.context = self.reader_context(key_ref, key_ref.range.id, state, &view.hidden);
+        Ok(view)
+    }
+
+    /// The context of a get that has read `state` in `range`, and has not returned the `hidden` values.
+    fn reader_context(
+        &self,
+        key_ref: &KeyRef<'_>,
+        range: RangeId,
+        state: &KeyState,
+        hidden: &Dots,
+    ) -> Bytes {
+        let source =
+            self.context_source(range, state.live().filter(|(dot, _)| !hidden.contains(*dot)));
+        if hidden.is_empty() {
+            return self.seal_context(key_ref, &planted_bugs::context(state), source);
+        }
+        probe!("expiry: hidden value left out of a context");
+        self.seal_context(key_ref, &state.context_without(hidden), source)
     }
 
     /// The source of a context that `range` issues for a key with these live values.
@@ -239,6 +285,17 @@ impl Causality {
         self.key_view_at(key_ref, state, self.node.expiry_clock())
     }
 
+    /// As [`Causality::key_view`], for a row that a session reads.
+    pub(crate) fn session_view(
+        &self,
+        key_ref: &KeyRef<'_>,
+        state: &KeyState,
+        session: &Session,
+    ) -> Result<KeyView, GatewayError> {
+        let now = self.read_clock(session, key_ref.keyspace.options.conflict, state);
+        self.key_view_at(key_ref, state, now)
+    }
+
     fn key_view_at(
         &self,
         key_ref: &KeyRef<'_>,
@@ -268,6 +325,7 @@ impl Causality {
             parts_expire_at: expiries.into_iter().map(|at| at.map_or(0, |at| at.0)).collect(),
             context: Bytes::new(),
             seen: None,
+            hidden: Dots::new(),
         })
     }
 

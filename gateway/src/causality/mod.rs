@@ -3,6 +3,7 @@
 pub(crate) mod key_view;
 pub(crate) mod row;
 pub(crate) mod session;
+pub(crate) mod session_expiry;
 pub(crate) mod typed;
 pub(crate) mod value_lease;
 pub(crate) mod write_context;

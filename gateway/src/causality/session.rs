@@ -17,11 +17,13 @@ use quorate_eventual::{SessionDots, SessionRequirement};
 use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_types::causal::Dots;
+use quorate_types::expiry_clock::SeenExpiries;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Copies, Mode, RangeId, ReadLevel, Revision, boxed_future};
+use quorate_types::{Copies, Mode, RangeId, ReadLevel, Revision, Timestamp, boxed_future};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
+use crate::causality::session_expiry::seen_expiries;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::errors::text::truncate_message;
@@ -56,8 +58,8 @@ const LEARN_CONCURRENCY: usize = 16;
 pub(crate) enum Observed<'a> {
     /// Only that a write of this encoded key was committed.
     Write(&'a [u8]),
-    /// One encoded key, for which the log has these dots.
-    Key(&'a [u8], &'a Dots),
+    /// One encoded key, for which the log has the dots `seen`. The read has `hidden` some of their values.
+    Key { key: &'a [u8], seen: &'a Dots, hidden: &'a Dots },
     /// Values whose dots are represented only by the revision. A write on another replica cannot tell which
     /// values it replaces until that replica has caught up.
     Values,
@@ -75,6 +77,8 @@ pub(crate) struct Session {
     pub(crate) best_available: bool,
     /// Whether committed state includes eventual writes, whose dots the log did not assign.
     is_mixed: bool,
+    /// `None` without a token, and at a revision that the client has chosen.
+    expiries: Option<Arc<SeenExpiries>>,
 }
 
 /// The parameters of a read of the eventual store.
@@ -96,6 +100,7 @@ impl Session {
             sealed: Bytes::new(),
             best_available: false,
             is_mixed: false,
+            expiries: None,
         }
     }
 
@@ -124,6 +129,7 @@ impl Session {
             sealed,
             best_available: consistency.best_available,
             is_mixed: false,
+            expiries: None,
         })
     }
 
@@ -151,6 +157,27 @@ impl Session {
     /// Whether the request belongs to a session.
     pub(crate) fn has_token(&self) -> bool {
         self.token.is_some()
+    }
+
+    /// What it has seen expire.
+    pub(crate) fn expiries(&self) -> Option<&SeenExpiries> {
+        self.expiries.as_deref()
+    }
+
+    /// For a read at a revision that the client has chosen, which shows values that have expired since.
+    pub(crate) fn ignore_expiries(&mut self) {
+        self.expiries = None;
+    }
+
+    /// As [`Session::ignore_expiries`], also for the peers that read its pages: they cannot tell who chose the revision.
+    pub(crate) fn ignore_expiries_on_peers(&mut self) {
+        self.ignore_expiries();
+        if self.token.as_ref().is_some_and(|token| token.expired_until != Timestamp::ZERO)
+            && let Ok(mut token) = SessionToken::decode(self.binding, &self.sealed)
+        {
+            token.expired_until = Timestamp::ZERO;
+            self.sealed = token.encode(self.binding);
+        }
     }
 
     /// Whether it has seen something of a range, or of a range that may be its ancestor.
@@ -284,7 +311,7 @@ impl Session {
         }
         let seen = match observed {
             Observed::Write(_) => SeenWrites::default(),
-            Observed::Key(_, context) => SeenWrites::from_context(context),
+            Observed::Key { seen, .. } => SeenWrites::from_context(seen),
             Observed::Values => SeenWrites { is_coarse: self.is_mixed, ..SeenWrites::default() },
         };
         // A write of a cross-range transaction has the revision of the decision, but the dot of a later
@@ -295,8 +322,9 @@ impl Session {
         };
         let seen = SeenWrites { revision: seen.revision.max(revision).max(newest), ..seen };
         let seen = match observed {
-            Observed::Write(key) | Observed::Key(key, _) if self.is_mixed => seen.for_key(key),
-            Observed::Write(_) | Observed::Key(..) | Observed::Values => seen,
+            Observed::Write(key) if self.is_mixed => seen.for_key(key),
+            Observed::Key { key, hidden, .. } if self.is_mixed => seen.for_read(key, hidden),
+            Observed::Write(_) | Observed::Key { .. } | Observed::Values => seen,
         };
         self.token_after(group.range_id(), || seen, Some(group))
     }
@@ -340,6 +368,9 @@ impl Session {
     fn seal(&self, mut token: SessionToken) -> Bytes {
         token.limit_intervals(if self.is_mixed { MIXED_INTERVALS_MAX } else { 0 });
         token.limit_keys();
+        if let Some(expiries) = &self.expiries {
+            token.expired_until = token.expired_until.max(expiries.latest());
+        }
         token.encode(self.binding)
     }
 }
@@ -374,6 +405,7 @@ impl Causality {
         }
         let mut session = Session { is_mixed: keyspace.options.mode == Mode::Mixed, ..session };
         if let Some(token) = &mut session.token {
+            session.expiries = seen_expiries(token.expired_until, &self.node);
             let catalog = self.node.catalog();
             session.unproven = session_lineage::translate(token, &catalog, keyspace);
             for (range, seen) in &mut session.unproven {

@@ -23,7 +23,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, TOMBSTONE_EXPIRY, Update};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{ConflictPolicy, Copies, Mode, NodeId, ReadLevel, Revision};
+use quorate_types::{ConflictPolicy, Copies, ExpiryClock, Mode, NodeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
@@ -33,7 +33,7 @@ use crate::request::consistency::{self, EventualPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, range_of};
-use crate::request::put_expiry::Expiry;
+use crate::request::put_expiry::{Expiry, is_merge};
 use crate::request::receipt::as_micros;
 use crate::request::request_ids::{WriteId, forwarded_request_id};
 use crate::request::response::OperationResponse;
@@ -52,6 +52,8 @@ pub(crate) struct EventualWrite<'a> {
     /// The encoded causal context, if the client sent one.
     pub(crate) context: Option<&'a Bytes>,
     pub(crate) expiry: Expiry,
+    /// Whether `expiry` is that of the values that the client has read with `context`.
+    pub(crate) is_merge: bool,
     pub(crate) request_id: WriteId,
     /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
     pub(crate) is_at_most_once: bool,
@@ -61,6 +63,8 @@ pub(crate) struct EventualWrite<'a> {
 pub(crate) struct EventualWriteResult {
     pub(crate) dot: String,
     pub(crate) state: KeyState,
+    /// The clock by which the session reads `state`.
+    pub(crate) clock: ExpiryClock,
     /// The write was a delete of a key that existed, and the key is gone.
     pub(crate) has_deleted_key: bool,
     pub(crate) receipt: v1::Receipt,
@@ -191,12 +195,16 @@ impl EventualPath {
         let shown = write.context.and_then(|sealed| self.causality.shown_dot_of_context(sealed));
         self.causality.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node.value_timestamp();
+        let (expiry, read_at) = match seen.as_ref().filter(|_| write.is_merge) {
+            Some(seen) => write.expiry.of_merge(key_ref, seen, &self.node),
+            None => (write.expiry, Revision::ZERO),
+        };
         let stores_tombstone = write.update == Update::Delete
             && key_ref.keyspace.options.conflict == ConflictPolicy::LastWriteWins
             && self.node.catalog().is_upgraded();
         let expiry = stores_tombstone
             .then_some(TOMBSTONE_EXPIRY)
-            .or_else(|| write.expiry.to_stored(now, &self.node));
+            .or_else(|| expiry.to_stored(now, &self.node));
         let mut deadline = context.arrived;
         let mut until = |budget: Option<Duration>| {
             let next = budget.map_or(context.deadline, |budget| deadline + budget);
@@ -226,6 +234,7 @@ impl EventualPath {
                 .map(|it| it.saturating_add(CLOCK_OFFSET_MAX)),
             attempt,
             expiry,
+            read_at,
             timestamp: now,
             author: context.author,
             request_id: Some((write.request_id.id, write.request_id.first_tried)),
@@ -314,6 +323,11 @@ impl EventualPath {
             group.count_request(Some(&key_ref.key));
         }
         receipt.session_missing = describe_missing(&done.session_missing);
+        let clock = self.causality.read_clock(
+            &write.session,
+            key_ref.keyspace.options.conflict,
+            &done.state,
+        );
         let seen = || seen_by_writer(write, &done);
         receipt.session_token = write.session.token_after(done.range, seen, group.as_deref());
         if let Some(micros) = &mut receipt.micros {
@@ -324,6 +338,7 @@ impl EventualPath {
             has_deleted_key: removal.is_some_and(|removal| removal.has_deleted_key(shown)),
             dot: done.dot.to_string(),
             state: done.state,
+            clock,
             receipt,
         })
     }
@@ -353,6 +368,7 @@ impl EventualPath {
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
             expiry,
+            is_merge: is_merge(request),
             request_id: self
                 .causality
                 .write_id_on_arrival(request.request_id.as_ref(), &context)?,
@@ -384,6 +400,7 @@ impl EventualPath {
             update: Update::Delete,
             context: request.context.as_ref(),
             expiry: Expiry::Never,
+            is_merge: false,
             request_id: self
                 .causality
                 .write_id_on_arrival(request.request_id.as_ref(), &context)?,
@@ -420,6 +437,7 @@ impl EventualPath {
             update,
             context: request.context.as_ref(),
             expiry: Expiry::from_ttl(ttl),
+            is_merge: false,
             request_id: self
                 .causality
                 .write_id_on_arrival(request.request_id.as_ref(), &context)?,
@@ -432,7 +450,7 @@ impl EventualPath {
                 typed: self.causality.resulting_typed_value(
                     keyspace,
                     &written.state,
-                    self.node.expiry_clock(),
+                    written.clock,
                 )?,
                 receipt: Some(written.receipt),
                 dot: written.dot,
@@ -483,10 +501,7 @@ impl EventualPath {
         done: &ReadResult,
         context: &Context,
     ) -> Result<v1::GetResponse, GatewayError> {
-        let mut view = self.causality.key_view(key_ref, &done.state)?;
-        let source = self.causality.context_source(key_ref.range.id, done.state.live());
-        view.context =
-            self.causality.seal_context(key_ref, &planted_bugs::context(&done.state), source);
+        let view = self.causality.eventual_key_view(key_ref, &done.state, read.session)?;
         let rung = consistency::read_rung_to_wire(read.level);
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(key_ref.range, rung, holders, context);
@@ -494,7 +509,8 @@ impl EventualPath {
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
-        let seen = || SessionSeen::from_context(done.state.context()).for_key(&key_ref.key);
+        let seen =
+            || SessionSeen::from_context(done.state.context()).for_read(&key_ref.key, &view.hidden);
         receipt.session_token = read.session.token_after(key_ref.range.id, seen, group.as_deref());
         receipt.fallback = fallback_name(done.fallback);
         receipt.session_missing = describe_missing(&done.missing);

@@ -79,7 +79,7 @@ impl EventualPath {
             return Err(GatewayError::internal("failed to decode a stored key"));
         };
         let key_ref = KeyRef { keyspace, range, user_key, key: key.clone() };
-        let row = self.causality.key_view(&key_ref, state)?.into_row();
+        let row = self.causality.session_view(&key_ref, state, scan.session)?.into_row();
         Ok(if scan.keys_only { row.map(without_contents) } else { row })
     }
 

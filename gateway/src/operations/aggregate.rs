@@ -55,7 +55,7 @@ impl Operations {
             self.queries.remaining_spans(keyspace, &request.page_token, fingerprint)?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
-            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
+            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions, &context)?;
         let (session, spans) = (&session, &spans);
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| async move {

@@ -59,7 +59,7 @@ impl Operations {
         let (from, earlier) = self.queries.start_position(request, fingerprint, &context).await?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
-            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
+            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions, &context)?;
         let (session, from) = (&session, &from);
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| async move {

@@ -44,7 +44,7 @@ impl Operations {
         let (bounds, earlier) = self.resume_bounds(&request, full_bounds, fingerprint)?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
-            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
+            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions, &context)?;
         let (session, bounds) = (&session, &bounds);
         let others = &request.snapshot_with[..];
         if others.len() > SNAPSHOT_INTERVALS_MAX {

@@ -288,7 +288,8 @@ impl Queries {
     ) -> Result<v1::QueryResponse, GatewayError> {
         let (scan, lookup, table, at) = (builder.scan, builder.lookup, group.table(), snapshot.at);
         group.count_request(None);
-        let reader = &snapshot.reader(group, scan.keyspace.options.conflict, scan.level);
+        let reader =
+            &snapshot.reader(group, scan.keyspace.options.conflict, scan.level, scan.session);
         while let Some(request) = builder.next_request(at) {
             let found = table.index_page(&request).map_err(|error| match error {
                 EngineError::IndexNotBuilt { .. } => {
@@ -361,7 +362,7 @@ impl Queries {
             }
             builder.add_entries((found, request.end_term), |key_ref| {
                 match states.get(&key_ref.key) {
-                    Some(state) => self.causality.key_view(key_ref, state),
+                    Some(state) => self.causality.session_view(key_ref, state, scan.session),
                     None => Ok(KeyView::default()),
                 }
             })?;

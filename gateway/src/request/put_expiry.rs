@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use quorate_proto::v1;
 use quorate_raft::RaftNode;
-use quorate_types::causal::Lifetime;
+use quorate_types::causal::{Actor, Dots, Intervals, Lifetime};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
-use quorate_types::{ExpiryClock, KeyspaceOptions, Timestamp, format_duration};
+use quorate_types::{ExpiryClock, KeyspaceOptions, Mode, Revision, Timestamp, format_duration};
 
 use crate::request::errors::GatewayError;
+use crate::request::key::KeyRef;
 use crate::request::validate;
 
 /// When a written value expires.
@@ -56,7 +58,38 @@ impl ExpiryFields {
     }
 }
 
+/// Whether a put is a merge, which keeps the expiry of the values that it has read.
+pub(crate) fn is_merge(request: &v1::PutRequest) -> bool {
+    request.expires_at.is_some() && request.context.as_ref().is_some_and(|it| !it.is_empty())
+}
+
 impl Expiry {
+    /// The expiry of a merge whose context is `seen`: that of a touch since its read, if this node knows one. Also
+    /// returns the revision of the read, by which the log finds other touches; zero if it cannot.
+    pub(crate) fn of_merge(
+        self,
+        key_ref: &KeyRef<'_>,
+        seen: &Dots,
+        node: &RaftNode,
+    ) -> (Expiry, Revision) {
+        if key_ref.keyspace.options.mode != Mode::Mixed {
+            return (self, Revision::ZERO);
+        }
+        // A read without any of the log's state has missed all touches.
+        let read_at = Revision(seen.counters(Actor::LOG).map_or(1, Intervals::top));
+        let group = node.group(key_ref.range.id);
+        let touch = group.and_then(|group| group.missed_touch(&key_ref.key, read_at));
+        let touched = touch.and_then(|touch| node.expiry_clock().wall_expiry(touch));
+        let read_at = if node.catalog().is_upgraded() { read_at } else { Revision::ZERO };
+        (touched.map_or(self, Expiry::At), read_at)
+    }
+
+    /// Whether a write with this expiry and lease needs an existing key, because it keeps the TTL and would otherwise
+    /// create a permanent one.
+    pub(crate) fn needs_key(self, keep_ttl: bool, lease: u64, node: &RaftNode) -> bool {
+        keep_ttl && self == Expiry::Never && lease == 0 && node.catalog().is_upgraded()
+    }
+
     /// The expiry for a validated TTL; zero: none.
     pub(crate) fn from_ttl(ttl_us: u64) -> Expiry {
         if ttl_us == 0 { Expiry::Never } else { Expiry::After(Duration::from_micros(ttl_us)) }

@@ -107,10 +107,11 @@ impl SeenKeys {
         }
     }
 
-    /// The session has seen `key` with this context.
-    pub(super) fn read(key: &[u8], context: Dots) -> SeenKeys {
+    /// The session has seen `key` with this context, apart from the values that its read has `hidden`.
+    pub(super) fn read(key: &[u8], context: Dots, hidden: &Dots) -> SeenKeys {
         let mut keys = SeenKeys::default();
-        if keys.contexts.push(stable_hash(key), &context) {
+        let shown = (!hidden.is_empty()).then(|| context.without(hidden));
+        if keys.contexts.push(stable_hash(key), shown.as_ref().unwrap_or(&context)) {
             keys.attributed = context;
         }
         keys

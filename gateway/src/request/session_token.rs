@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
 use quorate_types::causal::{Actor, Dots, Intervals};
-use quorate_types::{RangeId, Revision};
+use quorate_types::{RangeId, Revision, Timestamp};
 
 use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, ClusterTag, Kind};
@@ -35,6 +35,11 @@ pub const MIXED_INTERVALS_MAX: usize = 1_024;
 pub const TOKEN_MAX_BYTES: usize = 64 << 10;
 /// Enough for most tokens of one range.
 const TYPICAL_BYTES: usize = 1 << 10;
+
+/// Flags of an encoded token.
+const IS_FULL: u8 = 1;
+/// Written from cluster version 13 on.
+const HAS_EXPIRY: u8 = 2;
 
 /// The encoded precision of an entry that is not coarse.
 const EXACT: u8 = 0;
@@ -99,7 +104,12 @@ impl SeenWrites {
 
     /// Marks these writes as seen only for the encoded `key`.
     pub fn for_key(self, key: &[u8]) -> SeenWrites {
-        SeenWrites { keys: SeenKeys::read(key, self.to_dots()), ..self }
+        self.for_read(key, &Dots::new())
+    }
+
+    /// As [`SeenWrites::for_key`], for a read that has `hidden` some values. A write of the key does not list those.
+    pub fn for_read(self, key: &[u8], hidden: &Dots) -> SeenWrites {
+        SeenWrites { keys: SeenKeys::read(key, self.to_dots(), hidden), ..self }
     }
 
     /// The writes that the session may have seen for any key.
@@ -149,6 +159,8 @@ pub struct SessionToken {
     ranges: BTreeMap<RangeId, SeenWrites>,
     /// The session has seen more dots than fit in a token, so the token can no longer be used.
     is_full: bool,
+    /// The latest expiry that the session has seen pass, by the wall clock; zero: none.
+    pub expired_until: Timestamp,
 }
 
 impl SessionToken {
@@ -191,7 +203,9 @@ impl SessionToken {
     /// Decodes the part of a token that precedes its keys.
     fn decode_ranges(body: &mut Bytes) -> Option<(KeyspaceTag, SessionToken)> {
         let keyspace = KeyspaceTag(body.try_get_u64().ok()?);
-        let is_full = read_bool(body)?;
+        let flags = body.try_get_u8().ok().filter(|flags| flags & !(IS_FULL | HAS_EXPIRY) == 0)?;
+        let expired_until =
+            Timestamp(if flags & HAS_EXPIRY == 0 { 0 } else { body.try_get_u64().ok()? });
         let floor = Revision(body.try_get_u64().ok()?);
         let count = body.try_get_u16().ok()?;
         let mut ranges = BTreeMap::new();
@@ -209,7 +223,7 @@ impl SessionToken {
             };
             ranges.insert(range, seen);
         }
-        let token = SessionToken { floor, ranges, is_full };
+        let token = SessionToken { floor, ranges, is_full: flags & IS_FULL != 0, expired_until };
         Some((keyspace, token))
     }
 
@@ -228,7 +242,13 @@ impl SessionToken {
     fn try_encode(&self, (cluster, keyspace): Binding, with_keys: bool) -> Option<Bytes> {
         let mut body = Vec::with_capacity(TYPICAL_BYTES);
         body.put_u64(keyspace.0);
-        body.put_u8(u8::from(self.is_full));
+        let is_full = if self.is_full { IS_FULL } else { 0 };
+        if self.expired_until == Timestamp::ZERO {
+            body.put_u8(is_full);
+        } else {
+            body.put_u8(is_full | HAS_EXPIRY);
+            body.put_u64(self.expired_until.0);
+        }
         body.put_u64(self.floor.0);
         body.put_u16(u16::try_from(self.ranges.len()).ok()?);
         for (range, seen) in &self.ranges {
@@ -335,6 +355,7 @@ impl SessionToken {
         }
         self.floor = floor;
         self.is_full |= other.is_full;
+        self.expired_until = self.expired_until.max(other.expired_until);
         self.enforce_limit();
     }
 
@@ -350,14 +371,6 @@ impl SessionToken {
             self.ranges.remove(&range);
             self.floor = self.floor.max(revision);
         }
-    }
-}
-
-fn read_bool(body: &mut Bytes) -> Option<bool> {
-    match body.try_get_u8().ok()? {
-        0 => Some(false),
-        1 => Some(true),
-        _ => None,
     }
 }
 
@@ -388,7 +401,7 @@ mod tests {
 
     #[test]
     fn round_trip() {
-        let mut token = SessionToken::default();
+        let mut token = SessionToken { expired_until: Timestamp(7), ..SessionToken::default() };
         token.record(RangeId(2), &at(10));
         token.record(RangeId(3), &at(20));
         token.record(RangeId(2), &at(5));

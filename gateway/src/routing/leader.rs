@@ -131,6 +131,7 @@ pub(crate) fn is_range_decision(reason: Reason) -> bool {
             | Reason::ClockSkew
             | Reason::CompareFailed
             | Reason::QuotaExceeded
+            | Reason::KeyNotFound
             | Reason::LeaseNotFound
             | Reason::LeaseLimit
             | Reason::TooManySiblings

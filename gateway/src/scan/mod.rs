@@ -35,6 +35,7 @@ use crate::causality::session::Session;
 use crate::eventual::EventualPath;
 use crate::request::budget::PageBudget;
 use crate::request::consistency::ReadPlan;
+use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::response::{OperationResponse, entry_bytes};
@@ -100,6 +101,7 @@ impl Scanner {
         keyspace: &KeyspaceView,
         consistency: &Option<v1::Consistency>,
         (requested_at, token_at): (Revision, Revision),
+        context: &Context,
     ) -> Result<(ReadPlan, Session, Option<Revision>), GatewayError> {
         let at = Some(token_at.max(requested_at)).filter(|at| !at.is_none());
         let operation = at.map_or(Operation::Read, |_| Operation::Snapshot);
@@ -111,7 +113,11 @@ impl Scanner {
         let consistency = log_only.as_ref().or(consistency.as_ref());
         let mode = keyspace.options.mode;
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
-        Ok((plan, self.causality.session(keyspace, consistency)?, at))
+        let mut session = self.causality.session(keyspace, consistency)?;
+        if !requested_at.is_none() && context.forwarded.is_none() {
+            session.ignore_expiries_on_peers();
+        }
+        Ok((plan, session, at))
     }
 
     pub(crate) async fn scan_forwarded(
@@ -283,13 +289,14 @@ impl Scanner {
         }
     }
 
-    /// Waits until the logs have committed the eventual writes that the scan's session has seen.
+    /// Waits until the logs have committed the eventual writes that the scan's session has seen, and have removed
+    /// the values that it has seen expired.
     async fn await_session_writes(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],
     ) -> Result<(), GatewayError> {
-        if has_dots(scan, ranges) {
+        if has_dots(scan, ranges) || self.causality.recent_expiry(scan.session).is_some() {
             self.query_read_revisions(scan, ranges).await?;
         }
         Ok(())

@@ -242,9 +242,15 @@ impl StrongPath {
                 );
                 let mut snapshot = waiting.await?;
                 let policy = batch.keyspace.options.conflict;
-                let results =
-                    read_atomically(&part.operations, &group, &mut snapshot, policy, level)
-                        .map_err(AttemptError::Rejected)?;
+                let results = read_atomically(
+                    &part.operations,
+                    &group,
+                    &mut snapshot,
+                    policy,
+                    level,
+                    session,
+                )
+                .map_err(AttemptError::Rejected)?;
                 let receipt =
                     self.read_receipt(session, &group, snapshot, Observed::Values, level, &context);
                 Ok(v1::BatchResponse { results, receipt: Some(receipt) })

@@ -13,6 +13,7 @@ use quorate_storage::engine::Version;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, ReadLevel, Revision};
 
 use crate::causality::row::operation_result;
+use crate::causality::session::Session;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::validate;
@@ -106,12 +107,9 @@ impl EncodedOperation {
                 key,
                 value: put.value.clone(),
                 ttl: self.ttl_us(keyspace),
-                seen: Bytes::new(),
                 lease: self.attach.lease,
                 lease_granted: self.attach.granted,
-                keeps_unseen: false,
-                keeps_ttl: false,
-                expires_at: 0,
+                ..Write::default()
             })),
             Some(Op::Delete(_)) => Some(Operation::Delete(key)),
             Some(Op::Get(_)) => Some(Operation::Get(key)),
@@ -129,6 +127,7 @@ pub(crate) fn read_atomically(
     snapshot: &mut ReadSnapshot,
     policy: ConflictPolicy,
     level: ReadLevel,
+    session: &Session,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     // The reader asks for each key once, in this order.
     let mut seen = HashSet::with_capacity(gets.len());
@@ -139,7 +138,7 @@ pub(crate) fn read_atomically(
     let mut versions = versions.map_err(from_engine_error)?;
     snapshot.revision = snapshot.revision.max(revision);
     snapshot.complete_to = snapshot.complete_to.max(complete_to);
-    let state = snapshot.reader(group, policy, level);
+    let state = snapshot.reader(group, policy, level, session);
     let mut reader = GetReader::new(Results::Wanted);
     let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));
@@ -178,23 +177,27 @@ fn reconstruct_results(
     policy: ConflictPolicy,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     let state = group.reader(policy, revision);
-    let version_at = |key: &Bytes, revision| {
-        let version = group.table().get_at(key, revision);
-        version.and_then(|it| state.evaluate(key, it)).map_err(from_engine_error)
-    };
+    let as_entry = group.reader(policy, revision).with_entry_time();
+    let version_at =
+        |key: &Bytes, revision| group.table().get_at(key, revision).map_err(from_engine_error);
     let mut reader = GetReader::new(Results::Wanted);
     // The final version of each key that the list puts, without its value.
     let mut final_versions: HashMap<&Bytes, Option<Version>> = HashMap::new();
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
         let key = &operation.key;
-        let before = || version_at(key, revision.0 - 1);
+        let before = || {
+            // The entry has removed whatever it found expired.
+            let is_kept = version_at(key, revision.0)?.is_some_and(|it| it.revision < revision.0);
+            let state = if is_kept { &state } else { &as_entry };
+            state.evaluate(key, version_at(key, revision.0 - 1)?).map_err(from_engine_error)
+        };
         let written = |found| TxnResult { found, revision, ..TxnResult::default() };
         let result = match &operation.operation.operation {
             Some(Op::Put(put)) => {
                 // Only the last put of a key is stored. Use that version with this put's value.
                 let current = final_versions.entry(key).or_insert_with(|| {
-                    let current = version_at(key, revision.0).ok().flatten();
+                    let current = state.evaluate(key, version_at(key, revision.0).ok()?).ok()?;
                     current.map(|current| Version { value: Bytes::new(), ..current.version })
                 });
                 let value = put.value.clone();

@@ -113,6 +113,7 @@ impl StrongPath {
                 ApplyRefusal::QuotaExceeded
                 | ApplyRefusal::PrefixFull(_)
                 | ApplyRefusal::SharedQuotaExceeded(_)
+                | ApplyRefusal::KeyNotFound
                 | ApplyRefusal::LeaseNotFound
                 | ApplyRefusal::Reserved
                 | ApplyRefusal::AttemptExpired

@@ -290,7 +290,8 @@ impl StrongPath {
         let (mut entries, resume) = loop {
             let page = group.table().scan(&request).map_err(from_engine_error)?;
             let read = snapshot.clone().including(page.rows.iter().map(|(_, it)| it.revision));
-            let reader = read.reader(group, scan.keyspace.options.conflict, scan.level);
+            let reader =
+                read.reader(group, scan.keyspace.options.conflict, scan.level, scan.session);
             let mut entries = Vec::with_capacity(page.rows.len());
             for (key, version) in page.rows {
                 entries.extend(scan.committed_row(&key, version, &reader)?);

@@ -130,7 +130,10 @@ impl StrongPath {
         let operation = if at.is_none() { Operation::Read } else { Operation::Snapshot };
         let mode = keyspace.options.mode;
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
-        let session = self.causality.session(keyspace, consistency)?;
+        let mut session = self.causality.session(keyspace, consistency)?;
+        if !at.is_none() {
+            session.ignore_expiries();
+        }
         let (range, key) = range_of(keyspace, key, context)?;
         Ok(ReadParams { range, key, mode, plan, session, at })
     }
@@ -147,7 +150,8 @@ impl StrongPath {
         group.count_request(Some(&read.key));
         let table = group.table();
         let at = snapshot.at;
-        let reader = &snapshot.reader(group, key_ref.keyspace.options.conflict, level);
+        let reader =
+            &snapshot.reader(group, key_ref.keyspace.options.conflict, level, &read.session);
         let view = match at {
             None if key_ref.keyspace.options.mode == Mode::Mixed => {
                 self.causality.committed_key_view(key_ref, group, reader)?
@@ -163,8 +167,9 @@ impl StrongPath {
             }
         };
         // The receipt must be built after the table was read.
+        let (key, hidden) = (&read.key[..], &view.hidden);
         let observed =
-            view.seen.as_ref().map_or(Observed::Values, |seen| Observed::Key(&read.key, seen));
+            view.seen.as_ref().map_or(Observed::Values, |seen| Observed::Key { key, seen, hidden });
         let returned = view.entry.as_ref().map_or(0, |entry| entry.revision);
         let snapshot = snapshot.including([returned]);
         let mut receipt =

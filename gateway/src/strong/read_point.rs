@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::causality::Causality;
 use crate::causality::session::{CATCH_UP_TIMEOUT, ReadRequirement, Session};
+use crate::causality::session_expiry::EXPIRY_WAIT_MAX;
 use crate::request::errors::GatewayError;
 use crate::request::receipt::Timing;
 use crate::routing::Router;
@@ -48,15 +49,18 @@ pub(crate) struct ReadSnapshot {
 
 impl ReadSnapshot {
     /// Evaluates the versions that a read at `level` finds at this point. A weak read of the newest state also goes
-    /// by its node's clock. A read at a revision never does, so that all its pages agree.
+    /// by its node's clock. A read at a revision never does, so that all its pages agree. Both hide what their
+    /// session has seen expired.
     pub(crate) fn reader<'a>(
         &self,
         group: &'a Group,
         policy: ConflictPolicy,
         level: ReadLevel,
+        session: &'a Session,
     ) -> CommittedReader<'a> {
-        let uses_clock = self.at.is_none() && level != ReadLevel::Linearizable;
-        group.reader(policy, self.at.unwrap_or(self.revision)).with_clock(uses_clock)
+        let is_weak = level != ReadLevel::Linearizable;
+        let reader = group.reader(policy, self.at.unwrap_or(self.revision));
+        reader.with_clock(is_weak && self.at.is_none()).in_session(session.expiries(), is_weak)
     }
 
     /// Advances to the revisions of the versions that an atomic read has returned, which may be newer. A receipt may
@@ -337,6 +341,28 @@ impl ReadPoints {
         }
     }
 
+    /// Waits until the log has removed the values that expire by `time`, which a session has seen pass.
+    #[boxed_future]
+    async fn await_expiry(
+        &self,
+        group: &Arc<Group>,
+        key: Option<&[u8]>,
+        time: Timestamp,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<(), AttemptError> {
+        // A replica that is behind may not have those values yet.
+        let timing = Timing::start();
+        self.confirm_read(group, key, timing, deadline).await?;
+        let now = Instant::now();
+        let limit = now + EXPIRY_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
+        if group.await_expiry(time, limit).await.is_ok() || session.best_available {
+            return Ok(());
+        }
+        let (range, wanted) = (group.range_id(), Revision(time.0));
+        Err(AttemptError::Retryable(GatewayError::NotCaughtUp { range, wanted }))
+    }
+
     /// Like `await_read_point`, but also waits for the writes that the session has seen in either store, for `key` or
     /// for the whole range.
     pub(crate) async fn await_session_read_point(
@@ -355,6 +381,11 @@ impl ReadPoints {
             (ReadRequirement::Level(..), false) | (ReadRequirement::At(_), _) => String::new(),
         };
         let timing = Timing::start();
+        if matches!(requirement, ReadRequirement::Level(ReadLevel::Linearizable, _))
+            && let Some(time) = self.causality.recent_expiry(session)
+        {
+            self.await_expiry(group, key, time, session, deadline).await?;
+        }
         match self.await_read_point(group, key, requirement, deadline).await {
             Ok(snapshot) => Ok(ReadSnapshot { missing, ..snapshot }),
             Err(AttemptError::Retryable(GatewayError::NotCaughtUp { wanted, .. }))

@@ -27,7 +27,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::{from_engine_error, prefix_quota_message, unexpected_outcome};
 use crate::request::key::{KeyRef, identity_of, range_of};
-use crate::request::put_expiry::{Expiry, LogExpiry};
+use crate::request::put_expiry::{Expiry, LogExpiry, is_merge};
 use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::{WriteId, command_with_id, handle, request_id_to_wire};
 use crate::request::response::OperationResponse;
@@ -155,6 +155,9 @@ impl StrongPath {
             } else {
                 String::new()
             };
+            if let Some(earliest) = self.causality.earliest_proposal(session, &group) {
+                Box::pin(tokio::time::sleep_until(earliest.min(until))).await;
+            }
             let command = || write.command(planted_bugs::compare_before_log(&group, operation()));
             let mut proposed = None;
             if write.write_id.retry_age.is_some() {
@@ -228,6 +231,7 @@ impl StrongPath {
             ApplyRefusal::SharedQuotaExceeded(message) => {
                 self.quota_exceeded(range, Some(message.clone()))
             }
+            ApplyRefusal::KeyNotFound => GatewayError::NoTtlToKeep,
             ApplyRefusal::LeaseNotFound => GatewayError::LeaseNotFound { ids: leases.to_vec() },
             ApplyRefusal::LeaseFull => GatewayError::LeaseLimit {
                 what: format!(
@@ -305,6 +309,12 @@ impl StrongPath {
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
         let keeps_unseen = keeps_unseen(request.context.as_ref());
         let operation = || {
+            let (expiry, read_at) = match is_merge(request).then(|| Dots::from_bytes(&seen)) {
+                Some(Ok(seen)) => {
+                    expiry.of_merge(&write.key_ref(keyspace, &request.key), &seen, &self.node)
+                }
+                Some(Err(_)) | None => (expiry, Revision::ZERO),
+            };
             let LogExpiry { ttl_us, expires_at } = expiry.to_log(&self.node);
             command::Operation::Put(internal::Write {
                 key: write.key.clone(),
@@ -316,6 +326,8 @@ impl StrongPath {
                 lease_granted: attach.granted,
                 keeps_unseen,
                 keeps_ttl: request.keep_ttl,
+                read_at: read_at.0,
+                needs_key: expiry.needs_key(request.keep_ttl, request.lease, &self.node),
             })
         };
         let resend = || {
@@ -418,6 +430,8 @@ impl StrongPath {
                     lease_granted: attach.granted,
                     keeps_unseen: false,
                     keeps_ttl: request.keep_ttl,
+                    read_at: 0,
+                    needs_key: expiry.needs_key(request.keep_ttl, request.lease, &self.node),
                 }),
                 expect: request.expect.clone(),
                 delete: false,

@@ -20,6 +20,7 @@ pub(crate) mod lease_timer;
 pub(crate) mod load;
 pub(crate) mod majority_writes;
 pub(crate) mod membership;
+mod missed_touches;
 pub(crate) mod overdue_values;
 pub(crate) mod proposals;
 pub(crate) mod quota_claims;

@@ -9,6 +9,7 @@ use tracing_mutex::parkinglot::Mutex;
 
 use super::{Group, ReadError};
 use crate::consensus::state_machine::AppliedState;
+use crate::machine::OVERDUE_AFTER;
 
 /// How long reads wait for one overdue time. A reserved key or a wrong clock can postpone a removal for longer.
 const WAIT_MAX: Duration = Duration::from_millis(600);
@@ -18,6 +19,17 @@ const WAIT_MAX: Duration = Duration::from_millis(600);
 pub(crate) struct OverdueWait(Mutex<Option<(Timestamp, Instant)>>);
 
 impl Group {
+    /// Waits until this replica has removed or hidden all values that expire by `time`, or its range has ended.
+    ///
+    /// # Errors
+    /// [`ReadError`] at `deadline`, or if the replica stops.
+    pub async fn await_expiry(&self, time: Timestamp, deadline: Instant) -> Result<(), ReadError> {
+        let overdue = time.saturating_add(OVERDUE_AFTER);
+        let is_done =
+            |at: &AppliedState| at.has_ended || at.overdue_at.is_none_or(|it| it > overdue);
+        self.wait_applied_until(is_done, deadline).await.map(drop)
+    }
+
     /// Waits until no value is overdue since `since`, but not for long. Returns the state that the read may use.
     pub(super) async fn await_overdue_values(
         &self,

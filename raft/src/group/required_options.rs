@@ -19,12 +19,14 @@ pub(crate) struct RequiredOptions {
     catalog: watch::Receiver<Arc<CatalogView>>,
     /// `None` if there is no quota, and the range has its conflict policy, which never changes once it is set.
     pub(super) options: Option<Box<RangeOptions>>,
+    /// Whether the cluster has reached this release's version.
+    pub(super) is_upgraded: bool,
 }
 
 impl RequiredOptions {
     pub(crate) fn new(mut catalog: watch::Receiver<Arc<CatalogView>>) -> Self {
         catalog.mark_changed();
-        Self { catalog, options: None }
+        Self { catalog, options: None, is_upgraded: false }
     }
 }
 
@@ -44,6 +46,7 @@ impl Group {
         let mut required = self.required_options.lock();
         if required.catalog.has_changed().unwrap_or(false) {
             let view = required.catalog.borrow_and_update().clone();
+            required.is_upgraded = view.is_upgraded();
             if let Some((keyspace, _)) = view.range(self.range) {
                 let wanted = range_options(&self.clock, &view, keyspace);
                 let is_required = has_quotas(&wanted) || !wanted.conflict.is_empty();

@@ -3,17 +3,38 @@
 use std::time::Duration;
 
 use quorate_proto::internal::{Command, command::Operation};
-use quorate_types::Revision;
+use quorate_types::{ExpiryClock, Revision, Timestamp};
 use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::machine::deadlines::clock_to_wire;
 use crate::machine::footprint::Footprint;
 
+/// How far an entry's time may be above the time that half of the clocks are known to have reached. That time trails
+/// equal clocks by the delay of a heartbeat, during which an entry would see values that gets no longer show.
+const ENTRY_TIME_MARGIN: Duration = Duration::from_millis(100);
+
 impl Group {
+    /// The time of an entry that is proposed now: the leader's, as far as the other clocks confirm it.
+    fn entry_time(&self) -> Option<ExpiryClock> {
+        let limit = self.clock.conservative_now()?.now.saturating_add(ENTRY_TIME_MARGIN);
+        let own = self.clock.expiry_clock();
+        Some(ExpiryClock { now: own.now.min(limit), ..own })
+    }
+
+    /// How long it takes until the entries that this node proposes find all values expired that expire by `time`.
+    pub fn until_entry_time(&self, time: Timestamp) -> Duration {
+        self.entry_time().map_or(Duration::ZERO, |now| time.saturating_duration_since(now.wall()))
+    }
+
     /// Sets the fields of a command that come from the leader's clock.
     pub(super) fn set_time(&self, command: &mut Command) {
-        if command.operation.as_ref().is_some_and(|it| Footprint::of(it).needs_clock) {
+        let footprint = command.operation.as_ref().map(Footprint::of).unwrap_or_default();
+        command.has_own_time =
+            footprint.evaluates_keys() && self.lock_required_options().is_upgraded;
+        if command.has_own_time {
+            command.expiry_clock = self.entry_time().map(clock_to_wire);
+        } else if footprint.needs_clock {
             command.expiry_clock = self.clock.conservative_now().map(clock_to_wire);
         }
         match &mut command.operation {

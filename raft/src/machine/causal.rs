@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value, share_amendments,
+    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value,
     without_tombstones,
 };
 use quorate_types::planted::{Bug, is_planted};
@@ -181,7 +181,9 @@ impl Machine {
             report_attempts(&item.key, &before, view.live(), false, store);
             let joined =
                 self.causal.join_before_merge(revision, &item.key, live, &view, &next_base);
-            if let Some(live) = joined.and_then(|live| self.worth_storing(&before, live, clock)) {
+            if let Some(live) = joined
+                && let Some(live) = self.worth_storing(&item.key, &before, live, clock, store)?
+            {
                 store.set_author(author_of_new_values(&before, &live));
                 self.write_live_values(revision, item.key, &live, store)?;
             }
@@ -257,7 +259,7 @@ impl Machine {
         let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
         if let Some((live, author)) = self.causal.accept_all(revision, &key, live, &deltas) {
             report_attempts(&key, &before, &live, false, store);
-            if let Some(live) = self.worth_storing(&before, live, clock) {
+            if let Some(live) = self.worth_storing(&key, &before, live, clock, store)? {
                 store.set_author(author);
                 self.write_live_values(revision, key, &live, store)?;
             }
@@ -269,17 +271,16 @@ impl Machine {
     /// after its expiry. `None` if only the dots in `before` are left.
     fn worth_storing(
         &self,
+        key: &[u8],
         before: &[Dot],
         mut joined: Vec<(Dot, Value)>,
         clock: Option<ExpiryClock>,
-    ) -> Option<Vec<(Dot, Value)>> {
-        share_amendments(&mut joined);
-        let (count, tombstone) = (joined.len(), self.tombstone_of(&joined));
-        self.drop_expired(&mut joined, clock);
-        if joined.is_empty() {
-            joined.extend(tombstone);
-        }
-        (joined.len() == count || !joined.iter().map(|(dot, _)| dot).eq(before)).then_some(joined)
+        store: &mut dyn Store,
+    ) -> Result<Option<Vec<(Dot, Value)>>, EngineError> {
+        let count = joined.len();
+        self.apply_lifetimes(key, &mut joined, clock, store)?;
+        let has_changed = joined.len() == count || !joined.iter().map(|(dot, _)| dot).eq(before);
+        Ok(has_changed.then_some(joined))
     }
 
     /// Writes a key's live values to the table, without tombstones and the values that those hide.

@@ -5,7 +5,7 @@ use quorate_proto::internal::Write;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
     Actor, Amendments, Dot, Dots, KeyState, Limits, Update, Value, WriteContext, WriteError,
-    WriteSource, log_dot, plan,
+    WriteSource, follow_touch, log_dot, plan,
 };
 use quorate_types::{Author, ConflictPolicy, ExpiryClock, Revision, Timestamp};
 
@@ -68,13 +68,14 @@ impl Machine {
         clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        if let Some(refusal) = self.leases.check_write(&write) {
+        if let Some(refusal) = self.check_put(&write, store)? {
             return Ok(ApplyOutcome::Refused(refusal));
         }
         let expiry = self.choose_expiry(revision, &mut write, store)?;
         let mut live = self.unseen(&write, || store.get(&write.key))?.values;
         let now = Timestamp::from(revision);
-        if !write.keeps_unseen || live.is_empty() {
+        let touch = Self::missed_touch(&write.key, Revision(write.read_at), store)?;
+        if !write.keeps_unseen || live.is_empty() && touch.is_none() {
             let unseen = live.iter().filter(|(_, value)| value.is_visible(now)).count() as u64;
             self.record_replaced(revision, &write.key, &write.seen);
             self.put_unless_expired(revision, write, expiry, clock, store)?;
@@ -85,9 +86,13 @@ impl Machine {
         }
         self.record_replaced(revision, &write.key, &write.seen);
         self.leases.record_write(&write);
-        live.push(new_value(revision, &write, expiry));
+        let (dot, mut value) = new_value(revision, &write, expiry);
+        if let Some(touch) = touch {
+            follow_touch(&mut value, touch);
+        }
+        live.push((dot, value));
         live.sort_by_key(|(dot, _)| *dot);
-        self.drop_expired(&mut live, clock);
+        self.drop_ended(&mut live, clock);
         self.write_live_values(revision, write.key, &live, store)?;
         Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
     }

@@ -1,14 +1,19 @@
 //! What a stored version means. Gets, scans, conditions, TTL changes and unique indexes all use
 //! [`evaluate_key`], so none of them sees an expired value, or a value that last-write-wins hides.
+//!
+//! A read goes by the range's deadlines. An entry also goes by its own time, and removes what it may have seen expired.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use quorate_proto::internal::{Write, command::Operation};
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
     Dot, Dots, EvaluateError, ExpiryRule, KeyState, Lifetime, Reading, Value, count_writes,
     evaluate,
 };
-use quorate_types::{ConflictPolicy, ExpiryClock, Revision, Timestamp};
+use quorate_types::{Author, ConflictPolicy, ExpiryClock, Revision, Timestamp, probe};
 
 use super::footprint::Footprint;
 use super::{Machine, Store, live_values};
@@ -137,15 +142,71 @@ pub(super) fn holds(expect: Option<&Expect>, current: Option<&VisibleKey>) -> bo
 }
 
 impl Machine {
-    /// Whether a deadline hides a value of this version now.
-    fn hides(&self, version: &Version) -> impl Fn(Lifetime) -> bool + use<'_> {
+    /// Whether a value of this version has expired for the entry that is being applied. Its time does not count for a
+    /// reserved key: a transaction has read that, and commits later.
+    fn hides(&self, key: &[u8], version: &Version) -> impl Fn(Lifetime) -> bool + use<'_> {
         let written = Revision(version.revision);
-        move |lifetime| self.deadlines.hides(written, lifetime, self.last_revision)
+        let time = self.entry_time.filter(|_| !self.is_key_reserved(key));
+        move |lifetime| {
+            time.is_some_and(|time| time.has_expired(lifetime))
+                || self.deadlines.hides(written, lifetime, self.last_revision)
+        }
     }
 
-    /// Whether deadlines hide all values of a version now.
+    /// Sets the time of the entry being applied. Returns the keys in which it may find expired values.
+    pub(super) fn begin_evaluation(
+        &mut self,
+        footprint: &Footprint<'_>,
+        time: Option<ExpiryClock>,
+    ) -> BTreeSet<Bytes> {
+        let is_due = |time: &ExpiryClock| self.expiry.next().is_some_and(|at| at <= time.now.0);
+        self.entry_time = time.filter(|time| is_due(time) && !self.is_restoring());
+        if self.entry_time.is_none() {
+            return BTreeSet::new();
+        }
+        let keys = footprint.claims().map(|(key, _)| key);
+        keys.filter(|key| !self.is_key_reserved(key)).cloned().collect()
+    }
+
+    /// Removes the expired values of those `keys` that the entry at `revision` has not written. Later reads, and
+    /// entries with an earlier time, would otherwise see them again.
+    pub(super) fn end_evaluation(
+        &mut self,
+        revision: Revision,
+        keys: BTreeSet<Bytes>,
+        store: &mut dyn Store,
+    ) -> Result<(), EngineError> {
+        let time = self.entry_time.take();
+        for key in keys {
+            let Some(version) = store.get(&key)?.filter(|it| it.revision < revision.0) else {
+                continue;
+            };
+            let mut live = self.current_values(&key, Some(version.clone()))?;
+            self.drop_expired(&mut live, time);
+            if live.len() == live_values(&key, Some(version))?.len() {
+                continue;
+            }
+            probe!("expiry: removed by an entry that named the key");
+            let delete = Operation::Delete(Write { key: key.clone(), ..Write::default() });
+            let touched = self.read_touched(&Footprint::of(&delete), store)?;
+            store.set_author(Author::NONE);
+            self.last_change = self.last_revision;
+            if live.is_empty() {
+                self.remove_ended(self.last_revision, key, store)?;
+            } else {
+                self.write_live_values(self.last_revision, key, &live, store)?;
+            }
+            if let Some(touched) = touched {
+                self.update_usage(&touched, store)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether all values of a version have expired.
     pub(super) fn is_hidden(&self, key: &[u8], version: Version) -> Result<bool, EngineError> {
-        let may_be_hidden = self.deadlines.last_revision().0 >= version.revision;
+        let may_be_hidden =
+            self.entry_time.is_some() || self.deadlines.last_revision().0 >= version.revision;
         Ok(may_be_hidden && self.current_values(key, Some(version))?.is_empty())
     }
 
@@ -157,7 +218,7 @@ impl Machine {
     ) -> Result<Option<VisibleKey>, EngineError> {
         let Some(version) = store.get(key)? else { return Ok(None) };
         if let Some(policy) = self.policy {
-            let hides = self.hides(&version);
+            let hides = self.hides(key, &version);
             return evaluate_key(policy, key, version, hides);
         }
         let siblings = match version.causal {
@@ -167,7 +228,7 @@ impl Machine {
         Ok(Some(VisibleKey::as_stored(version, siblings)))
     }
 
-    /// The values that a write of the key starts from: the live ones that no deadline hides.
+    /// The values that a write of the key starts from: the live ones that have not expired.
     pub(super) fn current_values(
         &self,
         key: &[u8],
@@ -175,7 +236,7 @@ impl Machine {
     ) -> Result<Vec<(Dot, Value)>, EngineError> {
         match (self.policy, version) {
             (Some(policy), Some(version)) => {
-                let hides = self.hides(&version);
+                let hides = self.hides(key, &version);
                 unexpired_values(policy, key, version, hides)
             }
             (_, version) => live_values(key, version),

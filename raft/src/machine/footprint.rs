@@ -83,7 +83,7 @@ pub struct Footprint<'a> {
     pub min_revision: Revision,
     /// Whether it needs all keys of its range to be free of reservations.
     pub ends_range: bool,
-    /// Whether its effect depends on which values have expired by the leader's clock.
+    /// Whether it carries the leader's clock even if it has [no time of its own](Footprint::evaluates_keys).
     pub needs_clock: bool,
     /// The key of a single-key command, and the condition on it.
     single: Option<(&'a Bytes, Access<'a>)>,
@@ -246,6 +246,15 @@ impl<'a> Footprint<'a> {
     pub fn claims(&self) -> impl Iterator<Item = (&'a Bytes, bool)> + use<'a> {
         let used = self.accesses().map(|(key, access)| (key, !matches!(access, Access::Read)));
         self.compares.iter().map(|it| (&it.key, false)).chain(used)
+    }
+
+    /// Whether it reads or changes values for a client, and so evaluates its keys at its own time. A put that replaces
+    /// all values does not look at them.
+    pub(crate) fn evaluates_keys(&self) -> bool {
+        let is_blind =
+            |access: Access<'_>| matches!(access, Access::Put(write) if write.seen.is_empty());
+        self.role != Role::Removal
+            && (self.needs_clock || self.accesses().any(|(_, access)| !is_blind(access)))
     }
 
     /// Whether it may store new data. Commands that complete an admitted write do not count.

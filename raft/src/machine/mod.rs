@@ -51,7 +51,8 @@ use quorate_storage::engine::EngineError;
 use quorate_types::causal::CommittedState;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    Author, ClientId, ConflictPolicy, KeyInterval, RequestId, Revision, Timestamp, invariant, probe,
+    Author, ClientId, ConflictPolicy, ExpiryClock, KeyInterval, RequestId, Revision, Timestamp,
+    invariant, probe,
 };
 
 pub use self::budget::{ByteBudget, GetReader, Results};
@@ -66,6 +67,7 @@ pub use self::merge::merged_meta;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
 use self::recent_transactions::RecentTransactions;
 use self::rejections::RecentRejections;
+pub(crate) use self::removal::OVERDUE_AFTER;
 pub use self::store::{AppliedAttempt, Store};
 pub use self::successors::successor_meta;
 use self::tombstones::Tombstones;
@@ -95,6 +97,9 @@ pub struct Machine {
     rejections: RecentRejections,
     expiry: ExpiryIndex,
     deadlines: ExpiryDeadlines,
+    /// The time at which the entry being applied evaluates keys. `None` between entries, and if no stored value has
+    /// expired by then.
+    entry_time: Option<ExpiryClock>,
     leases: Leases,
     etcd: Option<Box<etcd::Revisions>>,
     usage: quota::Usage,
@@ -133,6 +138,7 @@ impl Default for Machine {
             rejections: RecentRejections::default(),
             expiry: ExpiryIndex::default(),
             deadlines: ExpiryDeadlines::default(),
+            entry_time: None,
             leases: Leases::default(),
             etcd: None,
             usage: quota::Usage::default(),
@@ -374,6 +380,7 @@ impl Machine {
             checked,
             digest,
             expiry_clock,
+            has_own_time,
         } = command;
         store.set_author(Author(author));
         self.read_lease.take_if(|lease| lease.term != store.term());
@@ -406,6 +413,7 @@ impl Machine {
         }
         let clock = expiry_clock.filter(|_| self.policy.is_some()).map(clock_from_wire);
         let clock = clock.map(|it| it.rewound_to(it.now.min(revision.into())));
+        let named_keys = self.begin_evaluation(&footprint, clock.filter(|_| has_own_time));
         let applied = match (self.check_unique(&footprint, checked.as_deref(), store)?, operation) {
             (Some(refusal), _) => {
                 probe!("index: write refused by the unique check");
@@ -416,6 +424,7 @@ impl Machine {
             }
             (None, None) => Applied::nothing(revision),
         };
+        self.end_evaluation(revision, named_keys, store)?;
         if has_request_id && applied.is_final() {
             let record = applied.to_dedup_record(digest);
             let client = ClientId(client);

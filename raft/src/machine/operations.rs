@@ -146,7 +146,7 @@ impl Machine {
             Operation::Absorb(absorb) => self.absorb(revision, absorb, clock, store)?,
             Operation::Tentative(tentative) => self.tentative(revision, tentative, clock, store)?,
             Operation::Update(update) => {
-                let outcome = self.update(revision, *update, results, store)?;
+                let outcome = self.update(revision, *update, clock, results, store)?;
                 revision = self.last_revision;
                 outcome
             }
@@ -241,7 +241,7 @@ impl Machine {
         if !holds(conditional.expect.as_ref(), current.as_ref()) {
             return Ok(ApplyOutcome::Compared { succeeded: false, current });
         }
-        if let Some(refusal) = self.leases.check_write(&write) {
+        if let Some(refusal) = self.check_put(&write, store)? {
             return Ok(ApplyOutcome::Refused(refusal));
         }
         self.record_replaced(revision, &write.key, &write.seen);
@@ -320,7 +320,8 @@ impl Machine {
     ) -> Result<ApplyOutcome, EngineError> {
         let keys = store.keys(&interval.start, &interval.end, interval.limit as usize)?;
         let (all, mut expired) = (keys.len() as u64, 0);
-        let may_hide = self.expiry.next().is_some_and(|at| at <= self.deadlines.last_revision().0);
+        let may_hide = self.entry_time.is_some()
+            || self.expiry.next().is_some_and(|at| at <= self.deadlines.last_revision().0);
         for key in keys {
             expired += u64::from(may_hide && self.visible(&key, store)?.is_none());
             self.leases.detach(&key);

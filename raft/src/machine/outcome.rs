@@ -89,6 +89,8 @@ pub enum ApplyRefusal {
     PrefixFull(Box<PrefixFull>),
     /// A quota that several ranges share would be exceeded, as the message describes. The request ID is closed.
     SharedQuotaExceeded(String),
+    /// It keeps the TTL of a key that does not exist, and has none of its own. The request ID is closed.
+    KeyNotFound,
     /// Its lease does not exist. The request ID is closed.
     LeaseNotFound,
     /// Its lease already has the maximum number of keys. The request ID is closed.

@@ -12,7 +12,7 @@ use quorate_types::{ExpiryClock, Revision, Timestamp, probe};
 use super::{ApplyOutcome, Machine, Store};
 
 /// A leader normally removes or hides a value well within this time after its expiry.
-const OVERDUE_AFTER: Duration = Duration::from_millis(700);
+pub(crate) const OVERDUE_AFTER: Duration = Duration::from_millis(700);
 
 impl Machine {
     /// When the leader will be late in removing or hiding the next value. `None` in a range without deadlines.
@@ -120,6 +120,15 @@ impl Machine {
             self.deadlines.add(revision, clock);
         }
         Ok(())
+    }
+
+    /// As [`Machine::drop_expired`], but leaves a tombstone in place of the last value if the range keeps them.
+    pub(super) fn drop_ended(&self, live: &mut Vec<(Dot, Value)>, clock: Option<ExpiryClock>) {
+        let tombstone = self.tombstone_of(live);
+        self.drop_expired(live, clock);
+        if live.is_empty() {
+            live.extend(tombstone);
+        }
     }
 
     /// Drops the values that have expired by the leader's clock, if the entry has it.

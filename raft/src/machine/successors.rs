@@ -174,6 +174,7 @@ mod tests {
         Command {
             checked: None,
             expiry_clock: None,
+            has_own_time: false,
             digest: 0,
             client: 7,
             sequence,

@@ -1,15 +1,17 @@
-//! Writes that change a key's TTL without its value, or its value without its TTL.
+//! Writes that change a key's TTL without its value, or its value without its TTL: touches, puts that keep the TTL,
+//! and merges.
 
 use bytes::Bytes;
 use quorate_proto::internal::{Touch, Write};
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{
-    Actor, Amendments, Dot, Dots, KeyState, Lifetime, Value, WriteError, log_dot,
+    Actor, Amendments, Dot, Dots, KeyState, Lifetime, Value, WriteError, follow_touch, log_dot,
+    share_amendments, touch_since,
 };
 use quorate_types::{Author, ConflictPolicy, ExpiryClock, Revision, Timestamp, probe};
 
 use super::amendments::next_time;
-use super::{ApplyOutcome, ApplyRefusal, Machine, Store};
+use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
 
 /// The expiry that a write itself asks for, in microseconds since the epoch.
 pub(super) fn expiry_of(revision: Revision, write: &Write) -> Option<u64> {
@@ -20,6 +22,52 @@ pub(super) fn expiry_of(revision: Revision, write: &Write) -> Option<u64> {
 }
 
 impl Machine {
+    /// Why a put is refused, if it is: its lease is missing or full, or it has no TTL to keep.
+    pub(super) fn check_put(
+        &self,
+        write: &Write,
+        store: &mut dyn Store,
+    ) -> Result<Option<ApplyRefusal>, EngineError> {
+        if write.needs_key && self.visible(&write.key, store)?.is_none() {
+            return Ok(Some(ApplyRefusal::KeyNotFound));
+        }
+        Ok(self.leases.check_write(write))
+    }
+
+    /// The latest touch of a key that a merge has missed, which has read the key at `read_at`. Expired values count,
+    /// because the touch may have ended them.
+    pub(super) fn missed_touch(
+        key: &[u8],
+        read_at: Revision,
+        store: &mut dyn Store,
+    ) -> Result<Option<Lifetime>, EngineError> {
+        if read_at.is_none() {
+            return Ok(None);
+        }
+        Ok(touch_since(&live_values(key, store.get(key)?)?, read_at))
+    }
+
+    /// Gives the values that a key is about to get their final expiries, and drops those that have expired by `clock`.
+    pub(super) fn apply_lifetimes(
+        &self,
+        key: &[u8],
+        live: &mut Vec<(Dot, Value)>,
+        clock: Option<ExpiryClock>,
+        store: &mut dyn Store,
+    ) -> Result<(), EngineError> {
+        for (_, value) in live.iter_mut() {
+            if let Some(read_at) = value.take_read_at()
+                && let Some(touch) = Self::missed_touch(key, read_at, store)?
+            {
+                probe!("expiry: merge followed a touch");
+                follow_touch(value, touch);
+            }
+        }
+        share_amendments(live);
+        self.drop_ended(live, clock);
+        Ok(())
+    }
+
     /// The expiry of a put that may keep its key's. Clears `keeps_ttl` if it has no lease to keep.
     pub(super) fn choose_expiry(
         &self,

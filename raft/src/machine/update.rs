@@ -9,7 +9,6 @@ use quorate_proto::internal::Update;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
     Delta, Dot, Dots, LadderDeltas, LogWrite, Part, Update as Change, Value, has_value,
-    share_amendments,
 };
 use quorate_types::{ExpiryClock, Revision, Timestamp};
 
@@ -23,11 +22,12 @@ impl Machine {
         &mut self,
         first: Revision,
         update: Update,
+        clock: Option<ExpiryClock>,
         results: Results,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         if update.change.is_none() {
-            return self.overwrite(first, update, results, store);
+            return self.overwrite(first, update, clock, results, store);
         }
         // The gateway has validated the entry. An invalid one is ignored on all replicas alike.
         let Some(write) = decode(&update, first) else {
@@ -44,7 +44,9 @@ impl Machine {
                 return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(Box::new(error))));
             }
         };
-        share_amendments(&mut after.live);
+        let dots: Vec<_> = before.iter().map(|(dot, _)| *dot).collect();
+        report_attempts(&key, &dots, &after.live, after.is_linearizable, store);
+        self.apply_lifetimes(&key, &mut after.live, clock, store)?;
         self.last_revision = after.revision;
         self.last_change = after.revision;
         let context = (whole_key.is_none() && matches!(results, Results::Wanted))
@@ -54,11 +56,11 @@ impl Machine {
             if !before.first().is_some_and(|leased| after.live.contains(leased)) {
                 self.leases.detach(&key);
             }
-            let dots: Vec<_> = before.iter().map(|(dot, _)| *dot).collect();
-            report_attempts(&key, &dots, &after.live, after.is_linearizable, store);
             self.write_live_values(after.revision, key, &after.live, store)?;
         }
-        let existed = before.iter().any(|(_, value)| value.is_visible(now));
+        // An entry with a clock has already left out what has expired.
+        let existed = clock.is_some() && has_value(&before)
+            || before.iter().any(|(_, value)| value.is_visible(now));
         let gone = before.iter().filter(|(dot, _)| {
             let found = after.live.binary_search_by_key(dot, |(dot, _)| *dot);
             found.is_err()
@@ -102,6 +104,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         update: Update,
+        clock: Option<ExpiryClock>,
         results: Results,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
@@ -113,9 +116,10 @@ impl Machine {
             Results::Wanted => self.causal.seen(Revision(revision.0 - 1), &key),
             Results::Unwanted => Dots::new(),
         };
-        let live = self.causal.overwrite(revision, &key, &put);
-        if let Some(live) = &live {
-            report_attempts(&key, &[], live, true, store);
+        let mut live = self.causal.overwrite(revision, &key, &put);
+        if let Some(live) = &mut live {
+            report_attempts(&key, &[], live.iter(), true, store);
+            self.apply_lifetimes(&key, live, clock, store)?;
             self.write_live_values(revision, key, live, store)?;
         }
         Ok(ApplyOutcome::Updated {

@@ -135,7 +135,7 @@ pub(super) async fn touch(request: ApiRequest, body: Body) -> Result<Response, A
 }
 
 fn not_found(headers: HeaderMap) -> Response {
-    let error = ApiError::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "key not found");
+    let error = ApiError::new(StatusCode::NOT_FOUND, Reason::KeyNotFound, "key not found");
     (headers, error).into_response()
 }
 

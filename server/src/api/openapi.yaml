@@ -47,7 +47,7 @@ paths:
       summary: Write a key
       parameters:
         - {name: ttl, in: query, schema: {type: string}, example: 30s}
-        - {name: keep_ttl, in: query, schema: {type: boolean}, description: An existing key keeps its expiry and lease. Linearizable only.}
+        - {name: keep_ttl, in: query, schema: {type: boolean}, description: An existing key keeps its expiry and lease. A missing one needs a TTL. Linearizable only.}
         - {name: If-Match, in: header, schema: {type: string}, description: "The key's ETag, or * if it must exist."}
         - {name: If-None-Match, in: header, schema: {type: string, enum: ["*"]}, description: The key must not exist.}
         - $ref: "#/components/parameters/context"

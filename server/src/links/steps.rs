@@ -406,6 +406,7 @@ async fn apply_change(
             session: SessionDots::default(),
             sent_at: None,
             prompt_until: None,
+            read_at: quorate_types::Revision::ZERO,
             attempt: quorate_eventual::AttemptKind::First,
             expiry: None,
             timestamp: gateway.node().clock(),
@@ -471,7 +472,12 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
 /// Returns a key's state without its expired values, which then count as replaced.
 fn visible(keyspace: &KeyspaceView, state: &KeyState, now: ExpiryClock) -> KeyState {
     let live = state.visible(keyspace.options.conflict, now).into_iter();
-    KeyState::new(live.cloned(), state.context().clone())
+    let live = live.cloned().map(|(dot, mut value)| {
+        // Only this cluster's log needs that revision, and the other cluster's release may not decode it.
+        value.take_read_at();
+        (dot, value)
+    });
+    KeyState::new(live, state.context().clone())
 }
 
 /// Validates a change, and returns the dots that it replaces. The other cluster has already accepted the values,

@@ -28,22 +28,13 @@ retry after the delay in `google.rpc.RetryInfo`, if there is one. Unless the eff
 ";
 
 /// The rows of the reasons that are not variants of [`Reason`].
-const OTHER_REASONS: [[&str; 5]; 2] = [
-    [
-        "`KEY_NOT_FOUND`",
-        "",
-        "none",
-        "no",
-        "HTTP only: the key does not exist. Over gRPC, that is not an error.",
-    ],
-    [
-        "`SECRET_KEY_MISSING`",
-        "`FAILED_PRECONDITION`, `UNAVAILABLE`",
-        "none",
-        "if `UNAVAILABLE`",
-        "This node [lacks the key](../guide/secrets.md#if-a-key-is-missing) of a secret.",
-    ],
-];
+const OTHER_REASONS: [[&str; 5]; 1] = [[
+    "`SECRET_KEY_MISSING`",
+    "`FAILED_PRECONDITION`, `UNAVAILABLE`",
+    "none",
+    "if `UNAVAILABLE`",
+    "This node [lacks the key](../guide/secrets.md#if-a-key-is-missing) of a secret.",
+]];
 
 /// One variant in the pattern of a `match` arm.
 struct Arm {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::{Dot, Dots, Value};
-use crate::Timestamp;
+use crate::{Revision, Timestamp};
 
 /// A hash of a write's key and request. Each further value of the write has the next number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -41,6 +41,9 @@ pub struct Attempt {
     pub tag: WriteTag,
     /// 0 for a first attempt. A retry has the timestamp of its first attempt, and was stored this much later.
     pub delay_ms: u32,
+    /// For a merge that keeps the expiry that it has read: the log's revision at that read. Zero for any other write,
+    /// and once the log has the value; see [`follow_touch`](super::follow_touch).
+    pub read_at: Revision,
 }
 
 impl Attempt {
@@ -114,7 +117,11 @@ mod tests {
             timestamp: Timestamp(disk),
             expiry: None,
             author: Author::NONE,
-            attempt: Some(Attempt { tag: WriteTag::new(tag), delay_ms }),
+            attempt: Some(Attempt {
+                tag: WriteTag::new(tag),
+                delay_ms,
+                read_at: Revision(disk - 1),
+            }),
             amendments: Default::default(),
         };
         (Dot::new(Actor { disk, start: 1 }, 1), value)

@@ -11,7 +11,7 @@ use super::{Amendments, Attempt, Clock, Dot, Dots, WriteTag};
 use crate::causal::Lifetime;
 use crate::expiry_clock::ExpiryClock;
 use crate::ids::Author;
-use crate::time::Timestamp;
+use crate::time::{Revision, Timestamp};
 
 const RECORD_VERSION: u8 = 1;
 const STATE_VERSION: u8 = 1;
@@ -24,6 +24,8 @@ const HAS_TAG: u8 = 4;
 const IS_RETRY: u8 = 8;
 /// Written from cluster version 12 on.
 const IS_AMENDED: u8 = 16;
+/// Written from cluster version 13 on.
+const IS_MERGE: u8 = 32;
 
 /// Minimum encoded size of a live value with its dot. Bounds the count that the decoder accepts.
 const LIVE_MIN_BYTES: usize = 6;
@@ -58,7 +60,7 @@ impl Value {
         Lifetime { timestamp: self.timestamp.max(self.amendments.touched), expiry: self.expiry }
     }
 
-    /// Writes the timestamp and a flags byte. The expiry, author, tag, delay and amendments follow if they are
+    /// Writes the timestamp and a flags byte. The expiry, author, attempt and amendments follow if they are
     /// flagged, and then the length-prefixed payload.
     pub(super) fn encode(&self, writer: &mut Writer) {
         writer.number(self.timestamp.0);
@@ -66,7 +68,9 @@ impl Value {
         let has_author = if self.author.is_known() { HAS_AUTHOR } else { 0 };
         let attempt = self.attempt.map(|it| HAS_TAG | if it.is_retry() { IS_RETRY } else { 0 });
         let is_amended = if self.amendments == Amendments::NONE { 0 } else { IS_AMENDED };
-        writer.byte(has_expiry | has_author | attempt.unwrap_or(0) | is_amended);
+        let is_merge =
+            if self.attempt.is_some_and(|it| !it.read_at.is_none()) { IS_MERGE } else { 0 };
+        writer.byte(has_expiry | has_author | attempt.unwrap_or(0) | is_amended | is_merge);
         if let Some(expiry) = self.expiry {
             writer.number(expiry.0);
         }
@@ -75,6 +79,9 @@ impl Value {
             writer.raw(&attempt.tag.get().to_be_bytes());
             if attempt.is_retry() {
                 writer.number(attempt.delay_ms.into());
+            }
+            if is_merge != 0 {
+                writer.number(attempt.read_at.0);
             }
         }
         if is_amended != 0 {
@@ -87,15 +94,15 @@ impl Value {
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let timestamp = Timestamp(reader.number("timestamp")?);
         let flags = reader.byte("expiry")?;
-        if flags & !(HAS_EXPIRY | HAS_AUTHOR | HAS_TAG | IS_RETRY | IS_AMENDED) != 0
-            || flags & (HAS_TAG | IS_RETRY) == IS_RETRY
+        if flags & !(HAS_EXPIRY | HAS_AUTHOR | HAS_TAG | IS_RETRY | IS_AMENDED | IS_MERGE) != 0
+            || flags & HAS_TAG == 0 && flags & (IS_RETRY | IS_MERGE) != 0
         {
             return Err(DecodeError::Number("expiry"));
         }
         let expiry = (flags & HAS_EXPIRY != 0).then(|| reader.number("expiry"));
         let expiry = expiry.transpose()?.map(Timestamp);
         let author = reader.author(flags & HAS_AUTHOR != 0)?;
-        let attempt = (flags & HAS_TAG != 0).then(|| decode_attempt(reader, flags & IS_RETRY != 0));
+        let attempt = (flags & HAS_TAG != 0).then(|| decode_attempt(reader, flags));
         let attempt = attempt.transpose()?;
         let amendments = (flags & IS_AMENDED != 0).then(|| decode_amendments(reader));
         let amendments = amendments.transpose()?.unwrap_or_default();
@@ -113,13 +120,15 @@ fn decode_amendments(reader: &mut Reader) -> Result<Amendments, DecodeError> {
     Ok(amendments)
 }
 
-fn decode_attempt(reader: &mut Reader, is_retry: bool) -> Result<Attempt, DecodeError> {
+fn decode_attempt(reader: &mut Reader, flags: u8) -> Result<Attempt, DecodeError> {
+    let (is_retry, is_merge) = (flags & IS_RETRY != 0, flags & IS_MERGE != 0);
     let number = reader.raw("tag", size_of::<u64>())?.get_u64();
     let delay_ms = if is_retry { reader.number_u32("delay")? } else { 0 };
-    if number == 0 || is_retry && delay_ms == 0 {
+    let read_at = Revision(if is_merge { reader.number("revision")? } else { 0 });
+    if number == 0 || is_retry && delay_ms == 0 || is_merge && read_at.is_none() {
         return Err(DecodeError::Number("attempt"));
     }
-    Ok(Attempt { tag: WriteTag::new(number), delay_ms })
+    Ok(Attempt { tag: WriteTag::new(number), delay_ms, read_at })
 }
 
 /// Live values with their dots, sorted by dot.

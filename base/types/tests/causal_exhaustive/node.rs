@@ -209,7 +209,11 @@ impl Node {
         if bound.is_counter() && route != Route::Eventual && !bound.has(PlantedBug::LadderFolded) {
             self.undecided.insert(dot);
         }
-        let attempt = Some(Attempt { tag: WriteTag::new(now.0), delay_ms: first.is_some().into() });
+        let attempt = Some(Attempt {
+            tag: WriteTag::new(now.0),
+            delay_ms: first.is_some().into(),
+            read_at: quorate_types::Revision::ZERO,
+        });
         let replaced = if bound.is_counter() { Dots::new() } else { live.without(&later) };
         (Delta { attempt, ..planned.delta(dot, now, None) }, replaced)
     }

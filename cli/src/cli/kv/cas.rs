@@ -38,7 +38,7 @@ pub(in crate::cli) struct CasArgs {
     /// Time to live of the key [default: the keyspace's TTL]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Keep the expiry and lease of an existing key; --ttl then applies only to a new key (linearizable only)
+    /// Keep the expiry and lease of an existing key; a missing key needs --ttl, which applies only to it (linearizable only)
     #[arg(long)]
     keep_ttl: bool,
     /// Attach the key to this lease [default: no lease]

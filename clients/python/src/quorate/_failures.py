@@ -56,6 +56,7 @@ PERMANENT = frozenset(
         "POLICY_MISMATCH",
         "TOO_MANY_SIBLINGS",
         "COUNTER_OVERFLOW",
+        "KEY_NOT_FOUND",
         "LEASE_NOT_FOUND",
         "LEASE_LIMIT",
         "UNAUTHENTICATED",

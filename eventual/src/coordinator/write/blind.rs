@@ -13,7 +13,6 @@ use quorate_types::{ConflictPolicy, probe};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::write::local::LocalWriter;
-use crate::coordinator::write::planning::context_without;
 use crate::coordinator::write::rungs::LogResult;
 use crate::request::{AppliedWrite, Fallback};
 use crate::retries::KeyAccess;
@@ -73,7 +72,7 @@ impl LocalWriter<'_> {
         let (earlier, kept): (Vec<Dot>, Vec<Dot>) =
             others.partition(|dot| read.committed_before.contains(*dot));
         let excluded = kept.iter().copied().chain([delta.dot]).collect();
-        delta.context.union(&context_without(&read.state, &excluded));
+        delta.context.union(&read.state.context_without(&excluded));
         applied.record.deltas = vec![delta.encode()];
         if !earlier.is_empty() {
             probe!("route: blind write replaced values after reading");

@@ -219,7 +219,7 @@ impl LocalWriter<'_> {
         };
         let delay_ms = request.timestamp.saturating_duration_since(timestamp).as_millis() + 1;
         let delay_ms = if is_retry { u32::try_from(delay_ms).unwrap_or(u32::MAX) } else { 0 };
-        let mut attempt = self.tag.map(|tag| Attempt { tag, delay_ms });
+        let mut attempt = self.tag.map(|tag| Attempt { tag, delay_ms, read_at: request.read_at });
         if request.stores_tombstone() {
             // Two copies of a delete do no harm, but a delayed one must not hide the values that it keeps.
             (attempt, timestamp) = (None, timestamp.min(request.sent_at.unwrap_or(timestamp)));

@@ -16,7 +16,7 @@ use crate::error::EventualError;
 use crate::replica::Issuer;
 use crate::request::{Removal, WriteRequest};
 use crate::retries::{later_values, unordered_values};
-use quorate_types::{ConflictPolicy, Timestamp, causal, invariant};
+use quorate_types::{ConflictPolicy, Timestamp, causal};
 
 /// Largest key whose whole state is the basis of an update.
 const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
@@ -123,7 +123,7 @@ fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>,
         None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
         None => {
             Context::refuse_unwritten(replaced, actor, last)?;
-            session = context_without(view, later);
+            session = view.context_without(later);
             session.union(replaced);
             WriteContext::Client(&session)
         }
@@ -134,7 +134,12 @@ fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>,
         }
     };
     let source = WriteSource { seen, actor, fold_floor, now: request.timestamp, lead: input.lead };
-    Ok(plan(placement.policy, &Limits::default(), view, source, &request.update)?)
+    // No read returns these values, so the client cannot merge them to get below the limit.
+    let now = ExpiryClock { now: request.timestamp, lead: input.lead };
+    let hidden = view.hidden_values(placement.policy, |_, value| !value.is_visible(now));
+    let mut limits = Limits::default();
+    limits.siblings_max += hidden.len() as usize;
+    Ok(plan(placement.policy, &limits, view, source, &request.update)?)
 }
 
 /// Narrows the contexts of a set or map update, and adds its basis. Returns whether the log can then apply it
@@ -164,45 +169,4 @@ fn make_self_contained(
         first.basis = basis.map(Box::new);
     }
     Ok(is_self_contained)
-}
-
-/// The context of `state` without the live dots in `kept`.
-pub(super) fn context_without(state: &KeyState, kept: &Dots) -> Dots {
-    // The difference drops the retired incarnation of a kept value, whose other values may still be live.
-    let mut context = state.context().without_keeping_closed(kept);
-    for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
-        context.insert(*dot);
-    }
-    invariant!(
-        context.intersection(kept).is_empty(),
-        "a retry keeps the values written since its first attempt"
-    );
-    context
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_types::causal::{Actor, Clock, Delta, Dot};
-
-    use super::*;
-
-    #[test]
-    fn a_narrowed_context_covers_the_values_of_retired_incarnations() {
-        let dots = [1, 2].map(|counter| Dot::new(Actor { disk: 1, start: 1 }, counter));
-        let value =
-            Delta { value: Some("v".into()), ..Delta::no_op(dots[0]) }.live_value().unwrap();
-        let mut clock = Clock::default();
-        clock.close(1, 2);
-        assert!(clock.dots().is_closed(dots[0].actor));
-        let state = KeyState::new(dots.map(|dot| (dot, value.clone())), clock.dots().clone());
-        let context = context_without(&state, &[dots[1]].into_iter().collect());
-        assert_eq!(dots.map(|dot| context.contains(dot)), [true, false]);
-
-        // The view of a write at `one` may lack the values themselves.
-        let state = KeyState::new([], clock.dots().clone());
-        let newer = Dot::new(Actor { disk: 1, start: 2 }, 1);
-        for kept in [Dots::new(), [newer].into_iter().collect()] {
-            assert!(context_without(&state, &kept).contains(dots[0]));
-        }
-    }
 }

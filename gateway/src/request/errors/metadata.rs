@@ -131,6 +131,7 @@ impl GatewayError {
             | Self::CatalogUnknown
             | Self::AlreadyInUse(_)
             | Self::TimedOut
+            | Self::NoTtlToKeep
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }

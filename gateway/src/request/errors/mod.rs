@@ -352,6 +352,9 @@ pub enum GatewayError {
         /// The requested lease; for a transaction, all of its leases.
         ids: Vec<LeaseId>,
     },
+    /// A write that keeps the TTL has found no key. No effect.
+    #[error("failed to keep the TTL: the key does not exist; to create it, also specify a TTL")]
+    NoTtlToKeep,
     /// The lease ID is in use. No effect.
     #[error("lease {id} already exists; choose another ID, or omit the ID to have one assigned")]
     LeaseExists { id: LeaseId },
@@ -472,6 +475,7 @@ impl GatewayError {
             | Self::SessionToken { .. } => Code::InvalidArgument,
             Self::KeyspaceNotFound { .. }
             | Self::IndexNotFound { .. }
+            | Self::NoTtlToKeep
             | Self::LeaseNotFound { .. } => Code::NotFound,
             Self::KeyspaceExists { .. } | Self::LeaseExists { .. } | Self::AlreadyInUse(_) => {
                 Code::AlreadyExists
@@ -561,6 +565,7 @@ impl GatewayError {
             Self::ResponseTooLarge { .. } => Reason::ResponseTooLarge,
             Self::DiskFull(_) => Reason::DiskFull,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
+            Self::NoTtlToKeep => Reason::KeyNotFound,
             Self::LeaseNotFound { .. } => Reason::LeaseNotFound,
             Self::LeaseExists { .. } | Self::AlreadyInUse(_) => Reason::AlreadyExists,
             Self::IndexNotFound { .. } => Reason::IndexNotFound,
@@ -628,6 +633,7 @@ impl GatewayError {
             | Self::RequestClosed { .. }
             | Self::RequestIdReused
             | Self::QuotaExceeded { .. }
+            | Self::NoTtlToKeep
             | Self::LeaseNotFound { .. }
             | Self::LeaseExists { .. }
             | Self::LeaseLimit { .. }

@@ -71,10 +71,11 @@ fn no_read_sees_a_value_that_waits_for_its_removal() {
             let listing = v1::ScanRequest { delimiter: "/".into(), ..scan(KEYSPACE, "") };
             assert_eq!(world.call(2, listing).await.prefixes, ["z/"]);
             assert!(!world.call(3, batch(KEYSPACE, vec![op_get("y/k")])).await.results[0].found);
-            assert!(!world.call(3, txn(KEYSPACE, vec![op_get("y/k")])).await.results[0].found);
             let earlier = v1::GetRequest { at_revision: before_expiry, ..get(KEYSPACE, "y/k") };
             assert!(world.call(0, earlier).await.found, "a snapshot keeps what it had");
             assert!(is_stored(&world, "y/k").await, "the backlog has ended too early");
+            assert!(!world.call(3, txn(KEYSPACE, vec![op_get("y/k")])).await.results[0].found);
+            assert!(!is_stored(&world, "y/k").await, "an entry removes what it finds expired");
         });
     }
 }
@@ -103,7 +104,8 @@ fn no_write_sees_a_value_that_waits_for_its_removal() {
         let (keyspace, key) = (KEYSPACE.to_owned(), "touched".into());
         let touch = v1::TouchRequest { keyspace, key, ttl_ms: 60_000, ..Default::default() };
         assert!(!world.call(2, touch).await.found);
-        world.call(2, v1::PutRequest { keep_ttl: true, ..put(KEYSPACE, "kept", "new") }).await;
+        let keeping = v1::PutRequest { keep_ttl: true, ..put(KEYSPACE, "kept", "new") };
+        world.call(2, v1::PutRequest { ttl_ms: 60_000, ..keeping }).await;
         world.call(3, put(KEYSPACE, "other", &in_town("unique"))).await;
         assert_eq!(keys(&world, scan(KEYSPACE, "")).await, ["cas", "kept", "other"]);
         assert!(is_stored(&world, "unique").await, "the backlog has ended too early");

@@ -6,9 +6,11 @@ use quorate_proto::v1::{self, expect::State};
 use quorate_types::Effect;
 use tokio::time::sleep;
 
+use crate::cluster::touch::touch;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Leveled, ONE, compare_and_set, get, in_mode, lease_grant, mixed, put, sorted_values,
+    Causal, Leveled, ONE, compare_and_set, get, history, in_mode, lease_grant, mixed, put,
+    sorted_values, text,
 };
 
 const ALL: &str = "eventual:all";
@@ -61,6 +63,79 @@ fn a_put_whose_expiry_has_passed_leaves_no_value() {
             for at in ["linearizable", ALL] {
                 assert_eq!(expiry(&world, "ks", at).await, None, "{level}, read at {at}");
             }
+            let versions = world.call(0, history("ks", "k")).await.entries;
+            let is_stored =
+                versions.into_iter().flat_map(|it| it.version).any(|it| it.value == level);
+            assert!(!is_stored, "{level}");
+        }
+    });
+}
+
+/// Puts a key, and returns the write of a merge that has read it.
+async fn begin_merge(world: &TestCluster, key: &str, ttl_ms: u64) -> v1::PutRequest {
+    world.call(0, v1::PutRequest { ttl_ms, ..put("ks", key, "old") }).await;
+    let got = world.call(0, get("ks", key)).await;
+    let expires_at = got.entry.map(|it| it.expires_at);
+    v1::PutRequest { expires_at, ..put("ks", key, "merged") }
+        .with_context(got.receipt.unwrap().context)
+}
+
+/// The values of a key with their expiries.
+async fn lifetimes(world: &TestCluster, key: &str, level: &str) -> Vec<(String, u64)> {
+    let got = world.call(1, get("ks", key).at(level)).await;
+    got.entry.into_iter().chain(got.siblings).map(|it| (text(&it.value), it.expires_at)).collect()
+}
+
+#[test]
+fn a_merge_takes_the_expiry_of_a_touch_between_its_read_and_its_write() {
+    for conflict in ["siblings", "last_write_wins"] {
+        with_cluster(6, async |world| {
+            world.create("ks", mixed(conflict)).await;
+            world.await_filled("ks").await;
+            let mut expected = Vec::new();
+            let replicas = world.replicas("ks", "k").0.into_iter().cycle();
+            for (level, node) in LEVELS.into_iter().chain([ONE]).zip(replicas) {
+                for (ttl_ms, touched_ms) in
+                    [(1_000, 600_000), (900_000, 60_000), (0, 60_000), (900_000, 1)]
+                {
+                    let key = format!("{level}/{ttl_ms}/{touched_ms}");
+                    let merge = begin_merge(&world, &key, ttl_ms).await;
+                    let touched = world.call(0, touch("ks", &key, touched_ms)).await.revision;
+                    // By then, the log has removed a value whose touch has ended it.
+                    sleep(Duration::from_millis(if touched_ms == 1 { 2_000 } else { 0 })).await;
+                    world.call(node, merge.at(level)).await;
+                    let value = ("merged".to_owned(), touched + touched_ms * 1_000);
+                    expected.push((key, Vec::from_iter((touched_ms > 1).then_some(value))));
+                }
+            }
+            sleep(Duration::from_secs(2)).await;
+            for (key, values) in expected {
+                for level in ["linearizable", ALL] {
+                    assert_eq!(lifetimes(&world, &key, level).await, values, "{conflict} {key}");
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn a_merge_at_an_isolated_node_takes_the_expiry_of_the_touch_that_it_has_missed() {
+    with_cluster(7, async |world| {
+        world.create("ks", mixed("siblings")).await;
+        world.await_filled("ks").await;
+        let merge = begin_merge(&world, "k", 8_000).await;
+        sleep(Duration::from_secs(1)).await;
+        let (leader, [alone, _]) = world.followers("ks", "k").await;
+        world.isolate(alone);
+        let touched = world.call(leader, touch("ks", "k", 600_000)).await.revision;
+        sleep(Duration::from_secs(2)).await;
+        world.call(alone, merge.at(ONE)).await;
+        sleep(Duration::from_secs(10)).await;
+        world.network.heal();
+        sleep(Duration::from_secs(10)).await;
+        for level in ["linearizable", ALL] {
+            let expected = ("merged".to_owned(), touched + 600_000_000);
+            assert_eq!(lifetimes(&world, "k", level).await, [expected], "{level}");
         }
     });
 }

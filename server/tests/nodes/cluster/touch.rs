@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use quorate_proto::v1::{self, expect::State};
-use quorate_types::Effect;
+use quorate_types::{Effect, Reason};
 use tokio::time::sleep;
 
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Causal, Leveled, ONE, delete, expect, get, in_mode, lease_grant, lease_revoke, mixed, put,
-    sorted_values,
+    Causal, Leveled, ONE, Retryable, compare_and_set, delete, expect, get, in_mode, lease_grant,
+    lease_revoke, mixed, put, sorted_values,
 };
 
-fn touch(keyspace: &str, key: &str, ttl_ms: u64) -> v1::TouchRequest {
+pub fn touch(keyspace: &str, key: &str, ttl_ms: u64) -> v1::TouchRequest {
     let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
     v1::TouchRequest { keyspace, key, ttl_ms, ..v1::TouchRequest::default() }
 }
@@ -100,6 +100,76 @@ fn a_put_or_compare_and_set_keeps_the_exact_expiry() {
 }
 
 #[test]
+fn keeping_the_ttl_of_a_missing_key_creates_no_permanent_one() {
+    with_cluster(8, async |world| {
+        world.create("strong", in_mode("strong")).await;
+        for keyspace in ["default", "strong"] {
+            let write = keeping(keyspace, "k", "v").with_id(world.request_id(7, 1));
+            let create = compare_and_set(keyspace, "k", State::Absent(true), "v");
+            let create = v1::CompareAndSetRequest { keep_ttl: true, ..create };
+            for node in 0..4 {
+                let errors = [
+                    world.request(node, write.clone()).await.unwrap_err(),
+                    world.request(node, create.clone()).await.unwrap_err(),
+                ];
+                let errors = errors.map(|it| (it.reason(), it.effect()));
+                assert_eq!(errors, [(Some(Reason::KeyNotFound), Effect::None); 2]);
+            }
+            assert_eq!(world.value(0, keyspace, "k").await, None);
+        }
+        world.create("ks", v1::KeyspaceOptions { ttl_ms: Some(60_000), ..mixed("siblings") }).await;
+        let created = world.call(0, keeping("ks", "k", "v")).await.revision;
+        assert_eq!(expiry(&world, "ks", "k").await, created + 60_000_000);
+        world.call(0, lease_grant("default", 9, 60_000)).await;
+        world.call(0, v1::PutRequest { lease: 9, ..keeping("default", "k", "leased") }).await;
+    });
+}
+
+#[test]
+fn a_context_leaves_out_the_value_that_a_node_hides_because_it_has_missed_a_touch() {
+    with_cluster(9, async |world| {
+        world.await_filled("default").await;
+        let levels = [ONE, "stale", "bounded:60000"];
+        for key in levels.into_iter().chain(["deleted", "overwritten"]) {
+            world.call(0, v1::PutRequest { ttl_ms: 8_000, ..put("default", key, "tea") }).await;
+        }
+        sleep(Duration::from_secs(1)).await;
+        let (leader, [alone, _]) = world.followers("default", "deleted").await;
+        world.isolate(alone);
+        for key in levels.into_iter().chain(["deleted", "overwritten"]) {
+            assert!(world.call(leader, touch("default", key, 600_000)).await.found);
+        }
+        sleep(Duration::from_secs(10)).await;
+        let read = async |key: &str, level: &str| {
+            let got = world.call(alone, get("default", key).at(level)).await;
+            assert!(!got.found, "{level}");
+            got.receipt.unwrap().context
+        };
+        for level in levels {
+            let write = put("default", level, "milk").with_context(read(level, level).await);
+            world.call(alone, write.at(ONE)).await;
+        }
+        let removal = delete("default", "deleted").with_context(read("deleted", ONE).await);
+        world.call(alone, removal.at(ONE)).await;
+        world.call(alone, put("default", "overwritten", "milk").at(ONE)).await;
+        // The node removes no expired value, and its clients cannot merge what they do not see.
+        for _ in 0..150 {
+            let write = v1::PutRequest { ttl_ms: 100, ..put("default", "brief", "v") };
+            world.call(alone, write.with_context(read("brief", ONE).await).at(ONE)).await;
+            sleep(Duration::from_millis(150)).await;
+        }
+        world.network.heal();
+        sleep(Duration::from_secs(10)).await;
+        let merged = levels.map(|key| (key, &["milk", "tea"][..]));
+        let others = [("deleted", &["tea"][..]), ("overwritten", &["milk"]), ("brief", &[])];
+        for (key, expected) in merged.into_iter().chain(others) {
+            let got = world.call(leader, get("default", key)).await;
+            assert_eq!(sorted_values(&got), expected, "{key}");
+        }
+    });
+}
+
+#[test]
 fn a_key_stays_attached_to_its_lease() {
     with_cluster(4, async |world| {
         world.call(0, lease_grant("default", 9, 60_000)).await;
@@ -160,34 +230,40 @@ fn a_write_with_a_context_replaces_a_value_that_was_touched_after_the_read() {
 
 #[test]
 fn the_other_side_of_a_partition_replaces_a_touched_value_but_does_not_expire_it() {
-    with_cluster(7, async |world| {
-        world.create("ks", mixed("last_write_wins")).await;
-        world.await_filled("ks").await;
-        let keys = ["deleted", "changed", "kept"];
-        for key in keys {
-            let write = v1::PutRequest { ttl_ms: 8_000, ..put("ks", key, "old") };
-            world.call(0, write.at("eventual:all")).await;
-        }
-        sleep(Duration::from_secs(1)).await;
-        let (leader, [alone, _]) = world.followers("ks", "kept").await;
-        world.isolate(alone);
-        sleep(Duration::from_secs(2)).await;
-        world.call(alone, delete("ks", "deleted").at(ONE)).await;
-        world.call(alone, put("ks", "changed", "new").at(ONE)).await;
-        // This gives the isolated node a row with the old expiry.
-        world.call(alone, delete("ks", "kept").with_context(bytes::Bytes::new()).at(ONE)).await;
-        for key in keys {
-            assert!(world.call(leader, touch("ks", key, 600_000)).await.found);
-        }
-        sleep(Duration::from_secs(10)).await;
-        assert!(!world.call(alone, get("ks", "kept").at(ONE)).await.found);
-        world.network.heal();
-        sleep(Duration::from_secs(10)).await;
-        for level in ["linearizable", ONE, "eventual:all"] {
-            for (key, expected) in keys.into_iter().zip([&[][..], &["new"], &["old"]]) {
-                let got = world.call(alone, get("ks", key).at(level)).await;
-                assert_eq!(sorted_values(&got), expected, "{key} at {level}");
+    for conflict in ["siblings", "last_write_wins"] {
+        with_cluster(7, async |world| {
+            world.create("ks", mixed(conflict)).await;
+            world.await_filled("ks").await;
+            let keys = ["deleted", "changed", "kept"];
+            for key in keys {
+                let write = v1::PutRequest { ttl_ms: 8_000, ..put("ks", key, "old") };
+                world.call(0, write.at("eventual:all")).await;
             }
-        }
-    });
+            sleep(Duration::from_secs(1)).await;
+            let (leader, [alone, _]) = world.followers("ks", "kept").await;
+            world.isolate(alone);
+            sleep(Duration::from_secs(2)).await;
+            world.call(alone, delete("ks", "deleted").at(ONE)).await;
+            world.call(alone, put("ks", "changed", "new").at(ONE)).await;
+            // This gives the isolated node a row with the old expiry. Under last-write-wins, it would delete the value.
+            if conflict == "siblings" {
+                world
+                    .call(alone, delete("ks", "kept").with_context(bytes::Bytes::new()).at(ONE))
+                    .await;
+            }
+            for key in keys {
+                assert!(world.call(leader, touch("ks", key, 600_000)).await.found);
+            }
+            sleep(Duration::from_secs(10)).await;
+            assert!(!world.call(alone, get("ks", "kept").at(ONE)).await.found);
+            world.network.heal();
+            sleep(Duration::from_secs(10)).await;
+            for level in ["linearizable", ONE, "eventual:all"] {
+                for (key, expected) in keys.into_iter().zip([&[][..], &["new"], &["old"]]) {
+                    let got = world.call(alone, get("ks", key).at(level)).await;
+                    assert_eq!(sorted_values(&got), expected, "{conflict}: {key} at {level}");
+                }
+            }
+        });
+    }
 }

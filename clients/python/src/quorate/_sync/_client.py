@@ -162,7 +162,7 @@ class Operations:
 
         ttl: the time to live in seconds. Defaults to the keyspace's TTL.
         keep_ttl: an existing key keeps its expiry, and its lease unless `lease` is set. `ttl` then applies
-            only to a new key. Linearizable only.
+            only to a new key, which needs a TTL or a lease (`KEY_NOT_FOUND`). Linearizable only.
         lease: attach the key to this lease, so that it is deleted when the lease ends.
         context: the causal context from the receipt of a get, which selects the values to replace. At every
             level, the others remain as siblings, so an empty context replaces nothing. None replaces the

@@ -292,6 +292,17 @@ impl Evidence {
                     || has(&|it| it.options.conflict.is_typed())
             }
             Reason::CounterOverflow => has(&|it| it.options.conflict.has_counters()),
+            Reason::KeyNotFound => matches!(
+                request,
+                Some(
+                    Request::Put(v1::PutRequest { keep_ttl: true, ttl_ms: 0, .. })
+                        | Request::CompareAndSet(v1::CompareAndSetRequest {
+                            keep_ttl: true,
+                            ttl_ms: 0,
+                            ..
+                        })
+                )
+            ),
             Reason::LeaseNotFound => request.is_some_and(names_lease),
             Reason::IndexNotFound | Reason::IndexBuilding => {
                 matches!(request, Some(Request::Query(_) | Request::Aggregate(_)))

@@ -119,6 +119,7 @@ fn the_hint_of_a_coordinator_does_not_replace_a_reachable_primary() {
                 session: Default::default(),
                 sent_at: None,
                 prompt_until: None,
+                read_at: quorate_types::Revision::ZERO,
                 attempt: quorate_eventual::AttemptKind::First,
                 expiry: None,
                 timestamp: node.now(),
