@@ -71,6 +71,7 @@ mod leases;
 mod links;
 mod locks;
 mod many_watchers;
+mod matrix;
 mod memory;
 mod monitoring;
 mod moves;
