@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::causal::{Actor, Dot};
-use quorate_types::{Level, NodeId, RangeId, Revision, Timestamp};
+use quorate_types::{LeaseId, Level, NodeId, RangeId, Revision, Timestamp};
 
 use crate::level::level_from_wire;
 use crate::typed::{self, TypedValue, typed_value};
@@ -33,6 +33,8 @@ pub struct Entry {
     /// The merged value of a counter, set or map. `None` if only keys were requested, and in a [`Got`] and a watch
     /// event, which have a field for it.
     pub typed: Option<TypedValue>,
+    /// In a scan, the lease of one of the key's values.
+    pub lease: Option<LeaseId>,
 }
 
 impl Entry {
@@ -336,6 +338,7 @@ impl From<v1::KeyValue> for Entry {
             dot: wire.dot,
             siblings: wire.siblings,
             typed: wire.typed.and_then(|it| typed_value(*it)),
+            lease: (wire.lease != 0).then_some(LeaseId(wire.lease)),
         }
     }
 }

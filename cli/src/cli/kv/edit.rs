@@ -142,6 +142,7 @@ mod tests {
             dot: dot.to_owned(),
             siblings: 0,
             typed: None,
+            lease: None,
         }
     }
 

@@ -325,6 +325,7 @@ mod tests {
             dot: dot.to_owned(),
             siblings: 0,
             typed: None,
+            lease: None,
         };
         let (a, b) = (entry("a", "1.1.7"), entry("b", "2.1.1"));
         let siblings = [&a, &b];

@@ -255,6 +255,7 @@ mod tests {
             dot: String::new(),
             siblings: 0,
             typed: None,
+            lease: None,
         }
     }
 

@@ -986,21 +986,27 @@ func (x *Receipt) GetIgnored() []string {
 	return nil
 }
 
-// A key's value as of one revision.
+// A key's value as of one revision. GetResponse and WatchEvent have fields of their own for siblings and for a counter,
+// set or map. Everywhere else, this message is a row, which stands for the whole key.
 type KeyValue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Empty with `keys_only`.
+	// Empty with `keys_only`. In a row: the newest value, or a counter's sum in decimal; empty for a set or map.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// The revision of the write. Only revisions from the log can be compared; see `dot` for eventual reads.
 	Revision uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Expiry time in microseconds since the epoch, after which the key may be removed; 0: never.
+	// Expiry time in microseconds since the epoch, after which the key may be removed; 0: never. For a counter, set or
+	// map: that of its last part.
 	ExpiresAt uint64 `protobuf:"varint,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// For a value from the eventual store: the dot (unique ID) of its write, NODE.INCARNATION:COUNT.
 	Dot string `protobuf:"bytes,5,opt,name=dot,proto3" json:"dot,omitempty"`
-	// For a row of a scan: the number of other live values, which a get returns.
-	Siblings      uint32 `protobuf:"varint,6,opt,name=siblings,proto3" json:"siblings,omitempty"`
+	// In a row: the number of other live values, which a get returns.
+	Siblings uint32 `protobuf:"varint,6,opt,name=siblings,proto3" json:"siblings,omitempty"`
+	// In a row: the merged value of a counter, set or map. Absent with `keys_only`.
+	Typed *TypedValue `protobuf:"bytes,7,opt,name=typed,proto3" json:"typed,omitempty"`
+	// For a row of a scan: the lease of one of the key's values, as in GetResponse; 0: none.
+	Lease         uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1073,6 +1079,20 @@ func (x *KeyValue) GetDot() string {
 func (x *KeyValue) GetSiblings() uint32 {
 	if x != nil {
 		return x.Siblings
+	}
+	return 0
+}
+
+func (x *KeyValue) GetTyped() *TypedValue {
+	if x != nil {
+		return x.Typed
+	}
+	return nil
+}
+
+func (x *KeyValue) GetLease() uint64 {
+	if x != nil {
+		return x.Lease
 	}
 	return 0
 }
@@ -3540,7 +3560,7 @@ type Expect_Revision struct {
 }
 
 type Expect_Value struct {
-	// Exactly this value.
+	// Exactly this value, and no sibling. Refused for a counter, set or map.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3,oneof"`
 }
 
@@ -6775,7 +6795,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\bfallback\x18\x17 \x01(\tR\bfallback\x12\x18\n" +
 	"\aignored\x18\x18 \x03(\tR\aignoredB\x0f\n" +
 	"\r_staleness_msB\x13\n" +
-	"\x11_visible_after_us\"\x9b\x01\n" +
+	"\x11_visible_after_us\"\xdf\x01\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1a\n" +
@@ -6783,7 +6803,9 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\x04R\texpiresAt\x12\x10\n" +
 	"\x03dot\x18\x05 \x01(\tR\x03dot\x12\x1a\n" +
-	"\bsiblings\x18\x06 \x01(\rR\bsiblings\"\xb5\x01\n" +
+	"\bsiblings\x18\x06 \x01(\rR\bsiblings\x12,\n" +
+	"\x05typed\x18\a \x01(\v2\x16.quorate.v1.TypedValueR\x05typed\x12\x14\n" +
+	"\x05lease\x18\b \x01(\x04R\x05lease\"\xb5\x01\n" +
 	"\n" +
 	"GetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -7377,166 +7399,167 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	6,   // 5: quorate.v1.Receipt.level:type_name -> quorate.v1.Rung
 	4,   // 6: quorate.v1.Receipt.role:type_name -> quorate.v1.Role
 	9,   // 7: quorate.v1.Receipt.micros:type_name -> quorate.v1.Micros
-	7,   // 8: quorate.v1.GetRequest.consistency:type_name -> quorate.v1.Consistency
-	11,  // 9: quorate.v1.GetResponse.entry:type_name -> quorate.v1.KeyValue
-	11,  // 10: quorate.v1.GetResponse.siblings:type_name -> quorate.v1.KeyValue
-	10,  // 11: quorate.v1.GetResponse.receipt:type_name -> quorate.v1.Receipt
-	14,  // 12: quorate.v1.GetResponse.typed:type_name -> quorate.v1.TypedValue
-	65,  // 13: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
-	66,  // 14: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
-	7,   // 15: quorate.v1.PutRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 16: quorate.v1.PutRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 17: quorate.v1.PutResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 18: quorate.v1.DeleteRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 19: quorate.v1.DeleteRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 20: quorate.v1.DeleteResponse.receipt:type_name -> quorate.v1.Receipt
-	68,  // 21: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
-	68,  // 22: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
-	70,  // 23: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
-	19,  // 24: quorate.v1.UpdateRequest.change:type_name -> quorate.v1.Change
-	7,   // 25: quorate.v1.UpdateRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 26: quorate.v1.UpdateRequest.request_id:type_name -> quorate.v1.RequestId
-	14,  // 27: quorate.v1.UpdateResponse.typed:type_name -> quorate.v1.TypedValue
-	10,  // 28: quorate.v1.UpdateResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 29: quorate.v1.ScanRequest.consistency:type_name -> quorate.v1.Consistency
-	23,  // 30: quorate.v1.ScanRequest.snapshot_with:type_name -> quorate.v1.KeyspaceInterval
-	11,  // 31: quorate.v1.ScanResponse.entries:type_name -> quorate.v1.KeyValue
-	10,  // 32: quorate.v1.ScanResponse.receipt:type_name -> quorate.v1.Receipt
-	25,  // 33: quorate.v1.TermSpan.from:type_name -> quorate.v1.Term
-	25,  // 34: quorate.v1.TermSpan.to:type_name -> quorate.v1.Term
-	26,  // 35: quorate.v1.QueryRequest.terms:type_name -> quorate.v1.TermSpan
-	7,   // 36: quorate.v1.QueryRequest.consistency:type_name -> quorate.v1.Consistency
-	11,  // 37: quorate.v1.QueryResponse.entries:type_name -> quorate.v1.KeyValue
-	25,  // 38: quorate.v1.QueryResponse.terms:type_name -> quorate.v1.Term
-	10,  // 39: quorate.v1.QueryResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 40: quorate.v1.AggregateRequest.consistency:type_name -> quorate.v1.Consistency
-	25,  // 41: quorate.v1.Summary.sum:type_name -> quorate.v1.Term
-	25,  // 42: quorate.v1.Summary.min:type_name -> quorate.v1.Term
-	25,  // 43: quorate.v1.Summary.max:type_name -> quorate.v1.Term
-	25,  // 44: quorate.v1.Group.terms:type_name -> quorate.v1.Term
-	30,  // 45: quorate.v1.Group.summaries:type_name -> quorate.v1.Summary
-	31,  // 46: quorate.v1.AggregateResponse.groups:type_name -> quorate.v1.Group
-	10,  // 47: quorate.v1.AggregateResponse.receipt:type_name -> quorate.v1.Receipt
-	71,  // 48: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
-	72,  // 49: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
-	73,  // 50: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
-	11,  // 51: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
-	64,  // 52: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
-	33,  // 53: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
-	7,   // 54: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 55: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
-	34,  // 56: quorate.v1.BatchResponse.results:type_name -> quorate.v1.OperationResult
-	10,  // 57: quorate.v1.BatchResponse.receipt:type_name -> quorate.v1.Receipt
-	37,  // 58: quorate.v1.CompareAndSetRequest.expect:type_name -> quorate.v1.Expect
-	7,   // 59: quorate.v1.CompareAndSetRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 60: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
-	11,  // 61: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
-	10,  // 62: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 63: quorate.v1.TouchRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 64: quorate.v1.TouchRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 65: quorate.v1.TouchResponse.receipt:type_name -> quorate.v1.Receipt
-	37,  // 66: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
-	42,  // 67: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
-	33,  // 68: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
-	33,  // 69: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
-	7,   // 70: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 71: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
-	34,  // 72: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
-	10,  // 73: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 74: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
-	74,  // 75: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
-	10,  // 76: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
-	5,   // 77: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
-	10,  // 78: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
-	10,  // 79: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
-	8,   // 80: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 81: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
-	55,  // 82: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
-	10,  // 83: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
-	8,   // 84: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 85: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
-	60,  // 86: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
-	10,  // 87: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
-	60,  // 88: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
-	59,  // 89: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
-	12,  // 90: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
-	15,  // 91: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
-	17,  // 92: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
-	22,  // 93: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
-	35,  // 94: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
-	38,  // 95: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
-	43,  // 96: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
-	45,  // 97: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
-	47,  // 98: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
-	20,  // 99: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
-	49,  // 100: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
-	51,  // 101: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
-	53,  // 102: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
-	56,  // 103: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
-	58,  // 104: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
-	27,  // 105: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
-	29,  // 106: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
-	40,  // 107: quorate.v1.PipelineRequest.touch:type_name -> quorate.v1.TouchRequest
-	13,  // 108: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
-	16,  // 109: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
-	18,  // 110: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
-	24,  // 111: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
-	36,  // 112: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
-	39,  // 113: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
-	44,  // 114: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
-	46,  // 115: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
-	48,  // 116: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
-	64,  // 117: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
-	21,  // 118: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
-	50,  // 119: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
-	52,  // 120: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
-	54,  // 121: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
-	57,  // 122: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
-	61,  // 123: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
-	28,  // 124: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
-	32,  // 125: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
-	41,  // 126: quorate.v1.PipelineResponse.touch:type_name -> quorate.v1.TouchResponse
-	75,  // 127: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
-	67,  // 128: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
-	67,  // 129: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
-	19,  // 130: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
-	69,  // 131: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
-	11,  // 132: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
-	12,  // 133: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
-	15,  // 134: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
-	17,  // 135: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
-	22,  // 136: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
-	27,  // 137: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
-	29,  // 138: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
-	35,  // 139: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
-	38,  // 140: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
-	40,  // 141: quorate.v1.Kv.Touch:input_type -> quorate.v1.TouchRequest
-	20,  // 142: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
-	43,  // 143: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
-	45,  // 144: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
-	47,  // 145: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
-	49,  // 146: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
-	62,  // 147: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
-	13,  // 148: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
-	16,  // 149: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
-	18,  // 150: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
-	24,  // 151: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
-	28,  // 152: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
-	32,  // 153: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
-	36,  // 154: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
-	39,  // 155: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
-	41,  // 156: quorate.v1.Kv.Touch:output_type -> quorate.v1.TouchResponse
-	21,  // 157: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
-	44,  // 158: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
-	46,  // 159: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
-	48,  // 160: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
-	50,  // 161: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
-	63,  // 162: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
-	148, // [148:163] is the sub-list for method output_type
-	133, // [133:148] is the sub-list for method input_type
-	133, // [133:133] is the sub-list for extension type_name
-	133, // [133:133] is the sub-list for extension extendee
-	0,   // [0:133] is the sub-list for field type_name
+	14,  // 8: quorate.v1.KeyValue.typed:type_name -> quorate.v1.TypedValue
+	7,   // 9: quorate.v1.GetRequest.consistency:type_name -> quorate.v1.Consistency
+	11,  // 10: quorate.v1.GetResponse.entry:type_name -> quorate.v1.KeyValue
+	11,  // 11: quorate.v1.GetResponse.siblings:type_name -> quorate.v1.KeyValue
+	10,  // 12: quorate.v1.GetResponse.receipt:type_name -> quorate.v1.Receipt
+	14,  // 13: quorate.v1.GetResponse.typed:type_name -> quorate.v1.TypedValue
+	65,  // 14: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
+	66,  // 15: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
+	7,   // 16: quorate.v1.PutRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 17: quorate.v1.PutRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 18: quorate.v1.PutResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 19: quorate.v1.DeleteRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 20: quorate.v1.DeleteRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 21: quorate.v1.DeleteResponse.receipt:type_name -> quorate.v1.Receipt
+	68,  // 22: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
+	68,  // 23: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
+	70,  // 24: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
+	19,  // 25: quorate.v1.UpdateRequest.change:type_name -> quorate.v1.Change
+	7,   // 26: quorate.v1.UpdateRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 27: quorate.v1.UpdateRequest.request_id:type_name -> quorate.v1.RequestId
+	14,  // 28: quorate.v1.UpdateResponse.typed:type_name -> quorate.v1.TypedValue
+	10,  // 29: quorate.v1.UpdateResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 30: quorate.v1.ScanRequest.consistency:type_name -> quorate.v1.Consistency
+	23,  // 31: quorate.v1.ScanRequest.snapshot_with:type_name -> quorate.v1.KeyspaceInterval
+	11,  // 32: quorate.v1.ScanResponse.entries:type_name -> quorate.v1.KeyValue
+	10,  // 33: quorate.v1.ScanResponse.receipt:type_name -> quorate.v1.Receipt
+	25,  // 34: quorate.v1.TermSpan.from:type_name -> quorate.v1.Term
+	25,  // 35: quorate.v1.TermSpan.to:type_name -> quorate.v1.Term
+	26,  // 36: quorate.v1.QueryRequest.terms:type_name -> quorate.v1.TermSpan
+	7,   // 37: quorate.v1.QueryRequest.consistency:type_name -> quorate.v1.Consistency
+	11,  // 38: quorate.v1.QueryResponse.entries:type_name -> quorate.v1.KeyValue
+	25,  // 39: quorate.v1.QueryResponse.terms:type_name -> quorate.v1.Term
+	10,  // 40: quorate.v1.QueryResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 41: quorate.v1.AggregateRequest.consistency:type_name -> quorate.v1.Consistency
+	25,  // 42: quorate.v1.Summary.sum:type_name -> quorate.v1.Term
+	25,  // 43: quorate.v1.Summary.min:type_name -> quorate.v1.Term
+	25,  // 44: quorate.v1.Summary.max:type_name -> quorate.v1.Term
+	25,  // 45: quorate.v1.Group.terms:type_name -> quorate.v1.Term
+	30,  // 46: quorate.v1.Group.summaries:type_name -> quorate.v1.Summary
+	31,  // 47: quorate.v1.AggregateResponse.groups:type_name -> quorate.v1.Group
+	10,  // 48: quorate.v1.AggregateResponse.receipt:type_name -> quorate.v1.Receipt
+	71,  // 49: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
+	72,  // 50: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
+	73,  // 51: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
+	11,  // 52: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
+	64,  // 53: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
+	33,  // 54: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
+	7,   // 55: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 56: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
+	34,  // 57: quorate.v1.BatchResponse.results:type_name -> quorate.v1.OperationResult
+	10,  // 58: quorate.v1.BatchResponse.receipt:type_name -> quorate.v1.Receipt
+	37,  // 59: quorate.v1.CompareAndSetRequest.expect:type_name -> quorate.v1.Expect
+	7,   // 60: quorate.v1.CompareAndSetRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 61: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
+	11,  // 62: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
+	10,  // 63: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 64: quorate.v1.TouchRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 65: quorate.v1.TouchRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 66: quorate.v1.TouchResponse.receipt:type_name -> quorate.v1.Receipt
+	37,  // 67: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
+	42,  // 68: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
+	33,  // 69: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
+	33,  // 70: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
+	7,   // 71: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 72: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
+	34,  // 73: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
+	10,  // 74: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 75: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
+	74,  // 76: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
+	10,  // 77: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
+	5,   // 78: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
+	10,  // 79: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
+	10,  // 80: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
+	8,   // 81: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 82: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
+	55,  // 83: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
+	10,  // 84: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
+	8,   // 85: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 86: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
+	60,  // 87: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
+	10,  // 88: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
+	60,  // 89: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
+	59,  // 90: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
+	12,  // 91: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
+	15,  // 92: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
+	17,  // 93: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
+	22,  // 94: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
+	35,  // 95: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
+	38,  // 96: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
+	43,  // 97: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
+	45,  // 98: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
+	47,  // 99: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
+	20,  // 100: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
+	49,  // 101: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
+	51,  // 102: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
+	53,  // 103: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
+	56,  // 104: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
+	58,  // 105: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
+	27,  // 106: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
+	29,  // 107: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
+	40,  // 108: quorate.v1.PipelineRequest.touch:type_name -> quorate.v1.TouchRequest
+	13,  // 109: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
+	16,  // 110: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
+	18,  // 111: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
+	24,  // 112: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
+	36,  // 113: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
+	39,  // 114: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
+	44,  // 115: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
+	46,  // 116: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
+	48,  // 117: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
+	64,  // 118: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
+	21,  // 119: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
+	50,  // 120: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
+	52,  // 121: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
+	54,  // 122: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
+	57,  // 123: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
+	61,  // 124: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
+	28,  // 125: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
+	32,  // 126: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
+	41,  // 127: quorate.v1.PipelineResponse.touch:type_name -> quorate.v1.TouchResponse
+	75,  // 128: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
+	67,  // 129: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
+	67,  // 130: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
+	19,  // 131: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
+	69,  // 132: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
+	11,  // 133: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
+	12,  // 134: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
+	15,  // 135: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
+	17,  // 136: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
+	22,  // 137: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
+	27,  // 138: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
+	29,  // 139: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
+	35,  // 140: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
+	38,  // 141: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
+	40,  // 142: quorate.v1.Kv.Touch:input_type -> quorate.v1.TouchRequest
+	20,  // 143: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
+	43,  // 144: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
+	45,  // 145: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
+	47,  // 146: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
+	49,  // 147: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
+	62,  // 148: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
+	13,  // 149: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
+	16,  // 150: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
+	18,  // 151: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
+	24,  // 152: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
+	28,  // 153: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
+	32,  // 154: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
+	36,  // 155: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
+	39,  // 156: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
+	41,  // 157: quorate.v1.Kv.Touch:output_type -> quorate.v1.TouchResponse
+	21,  // 158: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
+	44,  // 159: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
+	46,  // 160: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
+	48,  // 161: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
+	50,  // 162: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
+	63,  // 163: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
+	149, // [149:164] is the sub-list for method output_type
+	134, // [134:149] is the sub-list for method input_type
+	134, // [134:134] is the sub-list for extension type_name
+	134, // [134:134] is the sub-list for extension extendee
+	0,   // [0:134] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_kv_proto_init() }

@@ -467,6 +467,7 @@ impl Inner {
                 dot: String::new(),
                 siblings: 0,
                 typed: None,
+                lease: None,
             };
             (key.clone(), entry)
         });

@@ -178,20 +178,24 @@ class Receipt(_message.Message):
     def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ..., region: _Optional[str] = ..., distance_us: _Optional[int] = ..., by_lease: bool = ..., fallback: _Optional[str] = ..., ignored: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class KeyValue(_message.Message):
-    __slots__ = ("key", "value", "revision", "expires_at", "dot", "siblings")
+    __slots__ = ("key", "value", "revision", "expires_at", "dot", "siblings", "typed", "lease")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
     DOT_FIELD_NUMBER: _ClassVar[int]
     SIBLINGS_FIELD_NUMBER: _ClassVar[int]
+    TYPED_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     revision: int
     expires_at: int
     dot: str
     siblings: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., expires_at: _Optional[int] = ..., dot: _Optional[str] = ..., siblings: _Optional[int] = ...) -> None: ...
+    typed: TypedValue
+    lease: int
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., expires_at: _Optional[int] = ..., dot: _Optional[str] = ..., siblings: _Optional[int] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., lease: _Optional[int] = ...) -> None: ...
 
 class GetRequest(_message.Message):
     __slots__ = ("keyspace", "key", "consistency", "at_revision", "with_lease")
