@@ -118,6 +118,14 @@ pub struct LeaseId(pub u64);
 impl LeaseId {
     /// The highest valid lease ID.
     pub const MAX: LeaseId = LeaseId(u64::MAX >> 1);
+    /// Stands for a lease of a linked cluster. A write with it is refused, so a merge cannot drop such a lease.
+    pub const LINKED: LeaseId = LeaseId(1 << 63);
+
+    /// [`LeaseId::LINKED`] if the value with this dot, in text form, has a lease in a linked cluster.
+    pub fn linked_to(dot: &str) -> Option<LeaseId> {
+        let dot: crate::causal::Dot = dot.parse().ok()?;
+        dot.actor.writes_leased_copies().then_some(LeaseId::LINKED)
+    }
 
     /// Derives a lease ID from the ID of the grant request, so that every retry gets the same one.
     pub fn drawn(request: &RequestId) -> LeaseId {

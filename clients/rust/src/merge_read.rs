@@ -135,7 +135,9 @@ impl MergeRead<'_> {
     fn lifetime_of(&self, sources: &[&Entry]) -> (WriteOptions, Expiry) {
         let mut options = self.options.clone();
         let is_from_log = |value: &&Entry| value.dot.is_empty() || value.dot.starts_with("log:");
-        options.lease = options.lease.or(self.lease.filter(|_| sources.iter().any(is_from_log)));
+        let own = self.lease.filter(|id| *id != LeaseId::LINKED && sources.iter().any(is_from_log));
+        let linked = sources.iter().find_map(|value| LeaseId::linked_to(&value.dot));
+        options.lease = options.lease.or(own).or(linked);
         if options.ttl.is_some() || sources.is_empty() {
             return (options, Expiry::Ttl);
         }

@@ -1,10 +1,11 @@
 //! The lease of the values that a get returns. Only a value that the log wrote can have one, and only the log knows it.
+//! The exception is a value whose lease is in a linked cluster, which its dot shows.
 
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_raft::Group;
-use quorate_types::Revision;
 use quorate_types::causal::{Dot, Dots, log_dot};
+use quorate_types::{LeaseId, Revision};
 use tokio::time::Instant;
 
 use super::Causality;
@@ -23,6 +24,12 @@ fn log_value(response: &v1::GetResponse) -> Option<Dot> {
     revisions.max().map(|revision| log_dot(Revision(revision)))
 }
 
+/// The `lease` of a response whose values have none in this cluster.
+fn linked_lease(response: &v1::GetResponse) -> u64 {
+    let mut values = response.entry.iter().chain(&response.siblings);
+    values.find_map(|value| LeaseId::linked_to(&value.dot)).map_or(0, |id| id.0)
+}
+
 /// The `lease` of a response whose values from the log `group` has applied.
 ///
 /// # Errors
@@ -33,9 +40,9 @@ pub(crate) fn committed_lease(
     key_ref: &KeyRef<'_>,
     response: &v1::GetResponse,
 ) -> Result<u64, GatewayError> {
-    let Some(dot) = log_value(response) else { return Ok(0) };
+    let Some(dot) = log_value(response) else { return Ok(linked_lease(response)) };
     let lease = group.lease_of_value(&key_ref.key, dot).map_err(from_engine_error)?;
-    Ok(lease.map_or(0, |id| id.0))
+    Ok(lease.map_or_else(|| linked_lease(response), |id| id.0))
 }
 
 impl Causality {
@@ -51,7 +58,7 @@ impl Causality {
         response: &v1::GetResponse,
         deadline: Instant,
     ) -> Result<u64, GatewayError> {
-        let Some(dot) = log_value(response) else { return Ok(0) };
+        let Some(dot) = log_value(response) else { return Ok(linked_lease(response)) };
         let (range, dots) = (key_ref.range.id, Dots::from_iter([dot]));
         // This node coordinates the read because it has heard from no primary. No range has moved.
         if !key_ref.range.replicas.contains(&self.node.node_id()) {

@@ -52,6 +52,9 @@ impl Operations {
             check_ttl_change("keep_ttl", keyspace, consistency)?;
         }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
+        if request.keep_ttl && request.lease == 0 {
+            self.check_can_keep_lease(keyspace, &request.key, context).await?;
+        }
         let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
         self.strong.compare_and_set(keyspace, expiry, &request, value, rewrite, context).await
     }

@@ -9,6 +9,7 @@ mod delete;
 mod delete_prefix;
 mod get;
 mod history;
+mod linked_lease;
 mod put;
 mod query;
 mod retries;

@@ -44,6 +44,9 @@ impl Operations {
             check_ttl_change("keep_ttl", keyspace, consistency)?;
         }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
+        if request.keep_ttl && request.lease == 0 {
+            self.check_can_keep_lease(keyspace, &request.key, context).await?;
+        }
         lease::check(keyspace, request.lease)?;
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?
         {

@@ -49,10 +49,19 @@ pub(crate) fn check_has_log(keyspace: &KeyspaceView) -> Result<(), GatewayError>
     }
 }
 
+/// The error for a write that would have to keep a lease of a linked cluster.
+pub(crate) fn linked_lease_error(field: &'static str) -> GatewayError {
+    let problem = "the key's lease is in a linked cluster, and a write in this one cannot keep it; change the key \
+                   in the cluster that granted the lease, or replace it with a plain put";
+    GatewayError::field(field, problem)
+}
+
 /// Validates a lease ID.
 pub(crate) fn lease_id(field: &'static str, id: u64) -> Result<LeaseId, GatewayError> {
     if (1..=LeaseId::MAX.0).contains(&id) {
         Ok(LeaseId(id))
+    } else if id == LeaseId::LINKED.0 {
+        Err(linked_lease_error(field))
     } else {
         let problem = format!("{id} is not a valid lease ID; expected 1 to {}", LeaseId::MAX.0);
         Err(GatewayError::field(field, problem))

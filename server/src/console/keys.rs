@@ -10,7 +10,7 @@ use quorate_gateway::request::secret_marks::is_secret;
 use quorate_gateway::{Context, Gateway, GatewayError};
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request as Asked;
-use quorate_types::Mode;
+use quorate_types::{LeaseId, Mode};
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -84,7 +84,13 @@ impl ConsoleRequest {
                 ..v1::Consistency::default()
             }),
             expires_at: Some(picked.expires_at),
-            lease: if picked.dot.starts_with("log:") { response.lease } else { 0 },
+            lease: match LeaseId::linked_to(&picked.dot) {
+                Some(linked) => linked.0,
+                None if picked.dot.starts_with("log:") && response.lease != LeaseId::LINKED.0 => {
+                    response.lease
+                }
+                None => 0,
+            },
             // With this context, a write made after the read is kept as a sibling.
             context: Some(receipt.context),
             ..v1::PutRequest::default()
