@@ -55,7 +55,11 @@ impl TaskFailures {
             .filter(|(_, failure)| failure.latest - failure.first >= TASK_ALARM_AFTER);
         let ((task, range), failure) = persistent.next()?;
         let others = and_others(persistent.count());
-        Some(format!("{task} keeps failing in range {range}{others}: {}", failure.error))
+        let scope = match task {
+            Task::Link(_) => String::new(),
+            _ => format!(" in range {range}"),
+        };
+        Some(format!("{task} keeps failing{scope}{others}: {}", failure.error))
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_gateway::access::Principal;
 use quorate_proto::v1;
 use quorate_proto::v1::{HotKey, NodeStatus, StatusResponse};
 use quorate_types::limits::{REPLICATION_DEFAULT, REPLICATION_MAX};
-use quorate_types::{Api, NodeId};
+use quorate_types::{Api, NodeId, Task};
 
 use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
@@ -423,6 +423,7 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
 
 /// Returns the notices for the alarms of a reachable node.
 fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
+    const FINISH_UPGRADE: &str = "quorate upgrade finish";
     if node.trouble.is_empty() {
         return Vec::new();
     }
@@ -430,7 +431,7 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
     let host = node.endpoint.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
     let mut remedies: Vec<(&str, String)> = Vec::new();
     for kind in &node.alarms {
-        remedies.push(match kind.as_str() {
+        let remedy = match kind.as_str() {
             "clock" => ("Synchronize the machine's clock and keep it synchronized:", "timedatectl set-ntp true".to_owned()),
             "replicas-differ" if !cluster.are_all_reachable() => ("Start the unreachable nodes first: only a majority can rebuild the diverged replica.", String::new()),
             "replicas-differ" => ("If all keyspaces have at least three replicas, restart the diverged node with an empty data directory, --join, and a --peer option for another node.", String::new()),
@@ -442,9 +443,17 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
             }
             "secret-key" => ("Add the missing key to the node's --secret-keys file. To compare the nodes' keys:", "quorate config secret keys".to_owned()),
             "disk-stalled" => ("Check the node's disk. Other nodes serve its requests in the meantime:", "iostat -x 1".to_owned()),
+            "task-failing" if node.trouble.contains(&format!("{} keeps failing", Task::Link(0))) => {
+                if node.trouble.contains(FINISH_UPGRADE) {
+                    remedies.push(("The link's other cluster is too old. Upgrade its nodes, then run this there:", FINISH_UPGRADE.to_owned()));
+                }
+                remedies.push(("Remove the cause that the link reports, and check that it follows again:", "quorate link list".to_owned()));
+                continue;
+            }
             "range-stalled" | "task-failing" => ("Check the replicas of the range, then the node's log:", "quorate ranges".to_owned()),
             _ => continue,
-        });
+        };
+        remedies.push(remedy);
     }
     // The only node of a cluster has no peers that could reject its data.
     if node.alarms.is_empty() && cluster.nodes.len() > 1 {
@@ -595,6 +604,13 @@ mod tests {
             node.alarms = vec!["clock".to_owned()];
         };
         assert_eq!(commands(3, 1, skewed), ["timedatectl set-ntp true"]);
+        let paused_link = |node: &mut NodeStatus| {
+            node.trouble =
+                "a link keeps failing: link l is paused: run `quorate upgrade finish` there"
+                    .to_owned();
+            node.alarms = vec!["task-failing".to_owned()];
+        };
+        assert_eq!(commands(3, 1, paused_link), ["quorate upgrade finish", "quorate link list"]);
     }
 
     #[test]

@@ -74,7 +74,10 @@ fn a_link_pauses_with_an_alarm_and_resumes_with_its_state() {
         let has_alarm = async || status().await.alarms.iter().any(|kind| kind == "task-failing");
         wait_until("the alarm is raised", &has_alarm).await;
         let trouble = status().await.trouble;
-        assert!(trouble.contains("link l is paused") && trouble.contains(FIX), "{trouble}");
+        assert!(
+            trouble.contains("a link keeps failing: link l is paused") && trouble.contains(FIX),
+            "{trouble}"
+        );
 
         let request = v1::CreateLinkRequest {
             name: "other".to_owned(),
