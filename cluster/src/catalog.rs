@@ -11,6 +11,7 @@ pub mod history_retention;
 pub mod history_start;
 pub mod indexes;
 pub mod keyspace_rules;
+pub mod link_retention;
 pub mod links;
 pub mod merges;
 pub mod meta_voters;
@@ -568,6 +569,7 @@ pub(crate) fn remove_keyspace(next: &mut wire::Catalog, id: u32) {
     history_start::set_history_start(next, id, Revision::ZERO);
     etcd_settings::set_compaction(next, id, false);
     replication::forget_keyspace(next, id);
+    links::forget_keyspace(next, id);
 }
 
 /// The next catalog, with `node` registered as given. `None` if it already is, or was removed.

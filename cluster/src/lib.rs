@@ -19,6 +19,6 @@ pub mod transport;
 
 pub use catalog::{
     access, colocation, dead_nodes, eviction, history_retention, history_start, indexes,
-    keyspace_rules, links, merges, meta_voters, moves, placement, recovery, regions, replacement,
-    replica_ids, replication, restores, split_policy, splits, version,
+    keyspace_rules, link_retention, links, merges, meta_voters, moves, placement, recovery,
+    regions, replacement, replica_ids, replication, restores, split_policy, splits, version,
 };

@@ -209,12 +209,14 @@ async fn restored_counters_are_not_counted_twice() {
     let create = format!("link create east {} --keyspace k", east.endpoints().join(","));
     west.expect_stderr(2, &create, "--force").await;
 
-    // As the error advises. Afterwards these two keyspaces can be linked again at any time.
-    west.keyspace("k").run_all(&["keyspace drop k --yes"]).await;
-    link(&west, &east, "k").await;
+    // As the error advises. Afterwards the amounts of these two keyspaces are recognized.
+    west.keyspace("k").run_all(&["incr n 20"]).await;
+    west.expect(0, &format!("{create} --winner remote")).await;
     wait_for_total("105").await;
+    wait_until_following(&west).await;
     west.keyspace("k").run_all(&["link drop east --yes", "incr n 1"]).await;
-    link(&west, &east, "k").await;
+    west.expect_stderr(2, &create, "--winner").await;
+    west.expect(0, &format!("{create} --winner both")).await;
     wait_for_total("106").await;
 }
 
@@ -284,8 +286,9 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
     let endpoint = &east.endpoints[0];
 
     let links = west.node(1).dir.join("links");
+    let line = |name: &str| format!("link create {name} {endpoint} --keyspace {name}");
     let create =
-        async |name: &str| west.run(&["link", "create", name, endpoint, "--keyspace", name]).await;
+        async |name: &str| west.run(&format!("{} --without-access-control", line(name))).await;
     let refused = create("orders").await;
     assert!(refused.stderr.contains("links/orders"), "{refused:?}");
     for name in ["orders", "carts"] {
@@ -295,6 +298,7 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
         // With a byte order mark and CRLF, as a Windows editor would save it.
         fs::write(dir.join("token"), format!("\u{feff}{token}\r\n")).unwrap();
     }
+    west.expect_stderr(2, &line("orders"), "--without-access-control").await;
     let created = create("orders").await;
     assert_eq!(created.code, 0, "{created:?}");
     wait_for_contents(&west, "orders", &["a=1"]).await;

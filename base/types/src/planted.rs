@@ -322,6 +322,12 @@ bugs! {
     LinkRestoredCounters,
     /// A bidirectional link does not mark the copies of leased values.
     LinkIgnoresLeases,
+    /// A link keeps no history through an outage, and takes an expiry that it can no longer see for a delete.
+    LinkTakesExpiryForDelete,
+    /// A link keeps no history through an outage, so a touch undoes a delete in the other cluster.
+    LinkKeepsNoHistory,
+    /// A backup keeps no history while it runs.
+    BackupKeepsNoHistory,
     /// An idle range holds back the complete revision of a watch.
     CopyWaitsForIdleRanges,
     /// The comparison of a copy with its source ignores expiries.

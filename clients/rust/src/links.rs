@@ -1,4 +1,4 @@
-//! Creates, lists and drops links to other clusters.
+//! Creates, alters, lists and drops links to other clusters.
 
 use quorate_proto::v1;
 use quorate_proto::v1::link_step_request::Step;
@@ -21,6 +21,20 @@ impl Admin {
         let response = self.call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
             admin.create_link(request).await
         });
+        response.await?.link.ok_or_else(|| ClientError::malformed("a link"))
+    }
+
+    /// Gives a link new endpoints of the other cluster. The link keeps its progress.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; reason `FIELD_INVALID` if this cluster does not run the link, or the
+    /// endpoints do not serve the linked keyspace.
+    pub async fn alter_link(&self, request: v1::AlterLinkRequest) -> Result<v1::Link, ClientError> {
+        let response =
+            self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.alter_link(request).await
+            });
         response.await?.link.ok_or_else(|| ClientError::malformed("a link"))
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_proto::{internal as wire, v1};
 use quorate_types::causal::Lifetime;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ExpiryClock, Revision, Timestamp};
 
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, next_epoch};
@@ -39,7 +40,7 @@ impl CatalogView {
             let from = numbers.next()?;
             numbers.any(|one| one == keyspace.incarnation).then_some(Revision(from))
         });
-        needed.min()
+        needed.min().filter(|_| !is_planted(Bug::BackupKeepsNoHistory))
     }
 }
 

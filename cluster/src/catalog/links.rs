@@ -12,9 +12,10 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
 use crate::catalog::indexes::check_unique_indexes_again;
+use crate::catalog::version::require_upgrade;
 use crate::catalog::{
-    CatalogError, CatalogView, KeyspaceView, keyspace_mut, next_epoch, remove_keyspace,
-    with_keyspace,
+    CatalogError, CatalogView, KeyspaceView, keyspace_mut, link_retention, next_epoch,
+    remove_keyspace, with_keyspace,
 };
 
 const NAME_MAX_BYTES: usize = 64;
@@ -24,7 +25,24 @@ pub fn state_keyspace_name(link: &Link) -> String {
     format!("link.{}.{:08x}", link.name, link.id as u32)
 }
 
+/// The setting that exists once a keyspace has lost a bidirectional link.
+fn former_link_setting(keyspace: u32) -> String {
+    format!("was-linked/{keyspace}")
+}
+
+/// Removes the settings of a keyspace that is dropped.
+pub(crate) fn forget_keyspace(next: &mut wire::Catalog, keyspace: u32) {
+    next.settings.remove(&former_link_setting(keyspace));
+    next.settings.remove(&link_retention::setting(keyspace));
+}
+
 impl CatalogView {
+    /// Whether a keyspace has a link, or has had a bidirectional one.
+    pub fn was_linked(&self, keyspace: &KeyspaceView) -> bool {
+        keyspace.link.is_some()
+            || self.wire().settings.contains_key(&former_link_setting(keyspace.id.0))
+    }
+
     /// All links.
     pub fn links(&self) -> impl Iterator<Item = &Link> {
         self.keyspaces().iter().filter_map(|keyspace| keyspace.link.as_ref())
@@ -105,6 +123,9 @@ pub fn check_can_link(
 /// # Errors
 /// As [`check_can_link`].
 pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, CatalogError> {
+    if link.wins_before > 0 {
+        require_upgrade(base, "a link with a winner")?;
+    }
     let mut next = next_epoch(base);
     // The same remote keyspace links again, after dropping its end or failing to create it.
     let is_same_remote = |old: &mut Link| {
@@ -114,8 +135,9 @@ pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, Cat
     check_can_link(&next, &link.name, &link.keyspace)?;
     let keyspace = keyspace_mut(&mut next, &link.keyspace)?;
     keyspace.link = Some(link.clone());
+    let (id, replication) = (keyspace.id, keyspace.options.as_ref().map_or(1, |it| it.replication));
+    next.settings.remove(&link_retention::setting(id));
     if link.kind() != Kind::Joined {
-        let replication = keyspace.options.as_ref().map_or(1, |it| it.replication);
         let options = KeyspaceOptions {
             mode: Mode::Strong,
             replication: u8::try_from(replication).unwrap_or(1),
@@ -124,6 +146,24 @@ pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, Cat
         next = with_keyspace(&next, &state_keyspace_name(link), &options)?;
         next.epoch = base.epoch + 1;
     }
+    Ok(next)
+}
+
+/// The next catalog, where a link has the endpoints of `link`.
+///
+/// # Errors
+/// [`CatalogError::Refused`] if it has been dropped, or the cluster's upgrade is not finished.
+pub fn with_link_endpoints(
+    base: &wire::Catalog,
+    link: &Link,
+) -> Result<wire::Catalog, CatalogError> {
+    // A node of the previous release would go on with the old endpoints.
+    require_upgrade(base, "changing the endpoints of a link")?;
+    let mut next = next_epoch(base);
+    let known =
+        keyspace_mut(&mut next, &link.keyspace)?.link.as_mut().filter(|it| it.id == link.id);
+    let dropped = || CatalogError::Refused(format!("link {} has been dropped", link.name));
+    known.ok_or_else(dropped)?.endpoints.clone_from(&link.endpoints);
     Ok(next)
 }
 
@@ -136,7 +176,14 @@ pub fn without_link(base: &wire::Catalog, link: &Link) -> wire::Catalog {
 
 fn remove_link(next: &mut wire::Catalog, link: &Link) {
     for keyspace in &mut next.keyspaces {
-        keyspace.link.take_if(|known| known.id == link.id);
+        if keyspace
+            .link
+            .take_if(|known| known.id == link.id)
+            .is_some_and(|it| it.kind() != Kind::Copy)
+        {
+            next.settings.remove(&link_retention::setting(keyspace.id));
+            next.settings.insert(former_link_setting(keyspace.id), link.name.clone());
+        }
     }
     let state_keyspace = state_keyspace_name(link);
     if let Some(id) = next.keyspaces.iter().find(|it| it.name == state_keyspace).map(|it| it.id) {

@@ -52,6 +52,7 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminRemoveNode
         | Rpc::AdminFinishUpgrade
         | Rpc::AdminCreateLink
+        | Rpc::AdminAlterLink
         | Rpc::AdminDropLink
         | Rpc::EtcdAuthAuthEnable
         | Rpc::EtcdAuthAuthDisable

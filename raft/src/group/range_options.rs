@@ -20,7 +20,9 @@ pub(crate) fn range_options(
     keyspace: &KeyspaceView,
 ) -> RangeOptions {
     let window = view.wire().settings.get(SETTING_WINDOW).and_then(|w| w.parse().ok());
-    let is_kept = view.retained_from(keyspace, clock.expiry_clock()).is_some();
+    let now = clock.expiry_clock();
+    let is_kept =
+        view.retained_from(keyspace, now).or(view.retained_for_link(keyspace, now)).is_some();
     let history = keyspace.options.history.as_micros().max(is_kept.into());
     let mut options = RangeOptions {
         history: u64::try_from(history).unwrap_or(u64::MAX),

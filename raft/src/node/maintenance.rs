@@ -252,9 +252,13 @@ impl Inner {
         let view = self.catalog.current();
         if floor > at.floor
             && let Some((keyspace, _)) = view.range(group.range)
-            && let Some(kept) = view.retained_from(keyspace, clock)
         {
-            floor = floor.min(kept);
+            // The outage of a link must not fill a disk.
+            let has_space = |node| self.throttle.space.spare_bytes(node) != Some(0);
+            let for_link = view.retained_for_link(keyspace, clock);
+            let for_link = for_link.filter(|_| group.voter_nodes().into_iter().all(has_space));
+            let kept = view.retained_from(keyspace, clock).into_iter().chain(for_link);
+            floor = kept.fold(floor, Revision::min);
         }
         let is_large_step = floor.0 >= at.floor.0.saturating_add(COLLECT_STEP_MICROSECONDS);
         let is_final_step = floor == at.last_change && floor > at.floor;

@@ -25,6 +25,7 @@ use quorate_types::{Api, KeyspaceOptions, validate_keyspace_name};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
+use crate::links::check_marks_of_copy;
 
 /// Maximum time to wait for the ranges of a new keyspace to elect leaders.
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -95,6 +96,7 @@ impl Admin<'_> {
         if marks(&next).count() > marks(&current.options).count() {
             self.gateway.keyring().check_has_key()?;
         }
+        check_marks_of_copy(self.gateway, current, &next, deadline).await?;
         self.gateway.schemas().check_new(&next, Some(&current.options), deadline).await?;
         let name = request.name.as_str();
         let settings = Settings {

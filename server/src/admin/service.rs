@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::admin::Administer;
 use crate::deadline::deadline_of;
-use crate::links::{create_link, drop_link, link_step, list_links};
+use crate::links::{alter_link, create_link, drop_link, link_step, list_links};
 
 /// Maximum number of progress messages of a node replacement that are buffered for the client.
 const REPLACE_STEPS_MAX: usize = 64;
@@ -125,6 +125,14 @@ impl admin_server::Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         let deadline = deadline_of(&request)?;
         let response = create_link(&self.gateway, request.into_inner(), deadline);
+        Ok(Response::new(response.await?))
+    }
+
+    async fn alter_link(
+        &self,
+        request: Request<v1::AlterLinkRequest>,
+    ) -> Result<Response<v1::AlterLinkResponse>, Status> {
+        let response = alter_link(&self.gateway, request.get_ref(), deadline_of(&request)?);
         Ok(Response::new(response.await?))
     }
 

@@ -1,10 +1,10 @@
-//! Operator commands for links: create, list with progress, and drop or promote.
+//! Operator commands for links: create, alter, list with progress, and drop or promote.
 
 use std::time::Duration;
 
 use prost::Message;
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link};
+use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link, with_link_endpoints};
 use quorate_cluster::replication::with_growing_keyspace;
 use quorate_gateway::Gateway;
 use quorate_gateway::catalog_changes::{catalog_error, default_options};
@@ -14,20 +14,26 @@ use quorate_gateway::request::secret_marks::{check_secrets, is_mark};
 use quorate_proto::options::from_wire;
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, link_step_request::Step};
-use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
 use super::LinkError;
 use super::leased_copies::with_link_dropped;
-use super::origins::may_share_amounts;
-use super::side::{Side, credentials_dir, describe};
+use super::recoveries::INCARNATION_CHANGED;
+use super::relink::choose_winner;
+use super::side::{Side, credentials_dir};
 use super::state::LinkState;
+use super::steps::ANY_INCARNATION;
 
 /// The part of a request's timeout that is reserved for this cluster, in case the other one does not respond.
 const LOCAL_TIME_RESERVE: Duration = Duration::from_millis(500);
 /// The pause before retrying an update of a link's state that conflicted with its worker.
 const END_RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// How long a promotion waits for a response of the source.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The part of a promotion's timeout that is not spent on waiting for the source's last writes.
+const PROMOTION_RESERVE: Duration = Duration::from_millis(1_500);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Creates a link, and also its keyspace if this cluster does not have it yet.
 ///
@@ -43,9 +49,9 @@ pub(crate) async fn create_link(
     check_catalog_loaded(&catalog)?;
     check_can_link(catalog.wire(), &request.name, name).map_err(catalog_error)?;
     let mut link = v1::Link {
-        name: request.name,
+        name: request.name.clone(),
         keyspace: name.to_owned(),
-        endpoints: request.endpoints,
+        endpoints: request.endpoints.clone(),
         id: gateway.node().random().max(1),
         ..v1::Link::default()
     };
@@ -69,13 +75,18 @@ pub(crate) async fn create_link(
     if let Some(problem) = problem {
         return Err(GatewayError::field("keyspace", problem));
     }
-    if link.kind() == Kind::BothWays
-        && remote_options.conflict.has_counters()
-        && catalog.keyspace(name).is_some()
-        && !request.force
-        && !is_planted(Bug::LinkRestoredCounters)
-    {
-        check_counters(gateway, &link, deadline).await?;
+    if !request.without_access_control {
+        check_access_control(&catalog, &link, &described)?;
+    }
+    if link.kind() == Kind::BothWays && catalog.keyspace(name).is_some() {
+        let has_counters = remote_options.conflict.has_counters();
+        choose_winner(gateway, &mut link, &request, has_counters, deadline).await?;
+    } else if link.kind() == Kind::Copy && request.winner() != v1::LinkWinner::Unspecified {
+        let problem = "a read-only copy always follows its source; --overwrite turns an existing keyspace into one";
+        return Err(GatewayError::field("winner", problem));
+    } else if request.winner() == v1::LinkWinner::Local {
+        let problem = format!("`{name}` does not exist in this cluster, so it cannot win");
+        return Err(GatewayError::field("winner", problem));
     }
     let options = local_options(&catalog, remote_options);
     // A copy and its link are created in one catalog change, so that the copy cannot accept a write in
@@ -113,26 +124,66 @@ pub(crate) async fn create_link(
     Ok(v1::CreateLinkResponse { link: Some(link) })
 }
 
-/// Refuses a link that could add amounts to a counter that already contains them.
-async fn check_counters(
-    gateway: &Gateway,
+/// Refuses a link that carries the data of a cluster with access control to one without.
+fn check_access_control(
+    catalog: &CatalogView,
     link: &v1::Link,
-    deadline: Instant,
+    remote: &v1::LinkStepResponse,
 ) -> Result<(), GatewayError> {
-    let check = async {
-        let sides = [Side::local(gateway, link), Side::remote(gateway, link)?];
-        may_share_amounts(&sides, &describe(&sides).await?).await
+    let (protected, open) = match (catalog.access().is_enabled(), remote.has_access_control) {
+        (false, Some(true)) => ("the other", "this one"),
+        (true, Some(false)) if link.kind() == Kind::BothWays => ("this", "the other one"),
+        _ => return Ok(()),
     };
-    if !await_remote_cluster(gateway, link, check, deadline).await? {
-        return Ok(());
-    }
     let problem = format!(
-        "`{}` has keys in both clusters, and some came from a backup, a recovery or a third cluster, so counters \
-         could count the same amounts twice; drop the keyspace in the cluster with the older data and create the \
-         link from there, or use --force to add the counters together",
+        "{protected} cluster has access control, but {open} does not, so all its clients could read `{}`; enable \
+         access control in both, or use --without-access-control",
         link.keyspace
     );
-    Err(GatewayError::field("keyspace", problem))
+    Err(GatewayError::field("endpoints", problem))
+}
+
+/// Gives a link new endpoints, once they have proved to serve its keyspace.
+///
+/// # Errors
+///
+/// `FIELD_INVALID` if this cluster does not run the link, or the endpoints do not serve its keyspace.
+pub(crate) async fn alter_link(
+    gateway: &Gateway,
+    request: &v1::AlterLinkRequest,
+    deadline: Instant,
+) -> Result<v1::AlterLinkResponse, GatewayError> {
+    let catalog = gateway.node().catalog();
+    let link = v1::Link {
+        endpoints: request.endpoints.clone(),
+        ..find_link(&catalog, &request.name)?.clone()
+    };
+    if link.kind() == Kind::Joined {
+        let problem =
+            format!("the other cluster runs link `{}`; change its endpoints there", link.name);
+        return Err(GatewayError::field("name", problem));
+    }
+    let any = v1::Link { incarnation: ANY_INCARNATION, ..link.clone() };
+    let described = async { Side::remote(gateway, &any)?.describe().await };
+    let described = await_remote_cluster(gateway, &link, described, deadline).await?;
+    if described.incarnation != link.incarnation || is_own_keyspace(&catalog, &link, &described) {
+        let problem = format!(
+            "`{}` at these endpoints is not the linked keyspace: they belong to another cluster, or the keyspace \
+             {INCARNATION_CHANGED}",
+            link.keyspace
+        );
+        return Err(GatewayError::field("endpoints", problem));
+    }
+    let change = |base: &_| with_link_endpoints(base, &link);
+    gateway.boxed().change_catalog(deadline, &link.keyspace, &change).await?;
+    Ok(v1::AlterLinkResponse { link: Some(link) })
+}
+
+fn find_link<'a>(catalog: &'a CatalogView, name: &str) -> Result<&'a v1::Link, GatewayError> {
+    catalog.links().find(|link| link.name == name).ok_or_else(|| {
+        let problem = format!("link `{name}` not found; list links with `quorate link list`");
+        GatewayError::field("name", problem)
+    })
 }
 
 async fn call_remote_cluster(
@@ -146,7 +197,7 @@ async fn call_remote_cluster(
 }
 
 /// Waits for calls to the other cluster, and converts their failure to advice for the operator.
-async fn await_remote_cluster<T>(
+pub(super) async fn await_remote_cluster<T>(
     gateway: &Gateway,
     link: &v1::Link,
     calls: impl Future<Output = Result<T, LinkError>>,
@@ -214,9 +265,7 @@ pub(crate) async fn drop_link(
 ) -> Result<v1::DropLinkResponse, GatewayError> {
     let (catalog, name) = (gateway.node().catalog(), &request.name);
     let refused = |problem: String| Err(GatewayError::field("name", problem));
-    let Some(link) = catalog.links().find(|link| link.name == *name) else {
-        return refused(format!("link `{name}` not found; list links with `quorate link list`"));
-    };
+    let link = find_link(&catalog, name)?;
     let keyspace = &link.keyspace;
     let state = match (link.kind() == Kind::Copy, request.promote) {
         (true, true) => Some(end_copy(gateway, link, request.force, deadline).await?),
@@ -253,6 +302,26 @@ pub(crate) async fn drop_link(
     })
 }
 
+/// Waits until a copy has all writes that its source has acknowledged. `None`: the link or the source is down.
+async fn await_catch_up(gateway: &Gateway, link: &v1::Link, deadline: Instant) -> Option<()> {
+    let mut source_time = None;
+    loop {
+        let progress = LinkState::open(gateway, link, deadline).await.ok()?.progress;
+        if progress.is_ended || !progress.problem.is_empty() {
+            return None;
+        }
+        if source_time.is_none() {
+            let source = Side::remote(gateway, link).ok()?;
+            let described = tokio::time::timeout(SOURCE_TIMEOUT, source.describe()).await;
+            source_time = Some(described.ok()?.ok()?.now);
+        }
+        if Some(progress.complete) >= source_time {
+            return Some(());
+        }
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+}
+
 /// Permanently stops the worker of a copy's link, by marking the link's state as ended.
 async fn end_copy(
     gateway: &Gateway,
@@ -260,6 +329,11 @@ async fn end_copy(
     force: bool,
     deadline: Instant,
 ) -> Result<LinkState, GatewayError> {
+    if !force {
+        // A planned failover loses nothing. Any other goes ahead with what has arrived.
+        let caught_up = await_catch_up(gateway, link, deadline);
+        let _ = tokio::time::timeout_at(deadline - PROMOTION_RESERVE, caught_up).await;
+    }
     loop {
         let mut state = LinkState::open(gateway, link, deadline).await?;
         let has_lost_writes = state.has_missed_recovery();

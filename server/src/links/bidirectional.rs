@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt, stream};
 use quorate_cluster::catalog::KeyspaceView;
+use quorate_gateway::keyring::SealingKey;
 use quorate_gateway::request::key::keyspace;
 use quorate_proto::v1::link_step_request::{Expired, Read, Step, Write, expired};
 use quorate_proto::v1::link_step_response::{self, Written};
@@ -22,11 +23,16 @@ use quorate_types::{Timestamp, decode_key, encode_key, key_at, position_of};
 use tokio::time::Instant;
 
 use super::actors::next_dot;
+use super::amendments::user_key;
+use super::leased_copies::supports_leases;
 use super::origins::Labels;
 use super::pairs::{Change, Key, Pair, Plan, dot_from_wire, dot_to_wire};
+use super::relink::Loser;
+use super::retention::Evidence;
+use super::secrets::{MARKS_INTERVAL, exchange_marks, seal_first};
 use super::side::{Descriptions, Side, Sides, next_update};
 use super::state::LinkState;
-use super::{LinkError, compare, leases};
+use super::{LOG_TARGET, LinkError, compare, leases};
 
 /// A batch ends with the key that brings its pairs and values to this number. That bounds its transactions.
 const BATCH_PAIRS: usize = 50_000;
@@ -65,12 +71,16 @@ struct Replicator<'a> {
     pending: BTreeSet<Bytes>,
     /// The reason why a key was skipped since the last comparison started. Empty if none was.
     refused: String,
+    evidence: Evidence,
+    /// `None` once the first comparison has ended.
+    loser: Option<Loser>,
 }
 
 /// Replicates writes in both directions until an error occurs.
 pub(super) async fn replicate(
     sides: &Sides,
     described: &Descriptions,
+    loser: Option<Loser>,
     state: &mut LinkState,
 ) -> Result<Infallible, LinkError> {
     let [local, remote] = sides;
@@ -82,6 +92,8 @@ pub(super) async fn replicate(
     state.progress.is_comparing = true;
     let actors = [state.actors(0).await?, state.actors(1).await?];
     let mut replicator = Replicator {
+        loser: loser.filter(|_| state.progress.complete == 0),
+        evidence: Evidence::new(&keyspace.options),
         sides,
         state,
         keyspace,
@@ -93,6 +105,7 @@ pub(super) async fn replicate(
     // `has_gap`: a watch skipped events, so keys that the current pass has already compared may have changed.
     let (mut pass, mut next_pass, mut has_gap, mut last_progress_at) =
         (ComparePass::begin(), Instant::now(), false, 0);
+    let mut marks_exchanged = Instant::now();
     loop {
         let mut wait = if replicator.pending.is_empty() && pass.is_none() {
             IDLE_WAIT
@@ -112,6 +125,10 @@ pub(super) async fn replicate(
             }
         }
         let is_drained = replicator.pending.len() < ROUND_KEYS;
+        if marks_exchanged.elapsed() >= MARKS_INTERVAL {
+            has_gap |= replicator.exchange_marks().await?;
+            marks_exchanged = Instant::now();
+        }
         if pass.is_none() && (std::mem::take(&mut has_gap) || Instant::now() >= next_pass) {
             pass = ComparePass::begin();
             replicator.refused.clear();
@@ -123,10 +140,13 @@ pub(super) async fn replicate(
             pass = (!end.is_empty()).then_some(ComparePass { position: end, started });
         }
         replicator.reconcile_pending().await?;
+        replicator.evidence.report(sides, replicator.state).await?;
         let progress = &mut replicator.state.progress;
         progress.is_comparing = has_gap || progress.is_comparing && pass.is_some();
-        if is_drained && !progress.is_comparing {
+        let is_deciding = replicator.loser.is_some() && !replicator.pending.is_empty();
+        if is_drained && !progress.is_comparing && !is_deciding {
             progress.complete = progress.complete.max(last_progress_at);
+            replicator.loser = None;
         }
         progress.problem.clone_from(&replicator.refused);
         replicator.state.save_if_due().await?;
@@ -145,11 +165,23 @@ struct BatchKey<'a> {
 }
 
 impl Replicator<'_> {
+    /// Passes on secret marks. Returns whether keys that were skipped may now be accepted.
+    async fn exchange_marks(&mut self) -> Result<bool, LinkError> {
+        let has_changed = exchange_marks(self.sides, self.state).await?;
+        Ok(has_changed && !self.refused.is_empty())
+    }
+
     /// Compares one page, and queues the keys that differ between the clusters or from the link's stored
     /// state. Returns the end of the page.
     async fn compare(&mut self, start: &Bytes) -> Result<Bytes, LinkError> {
         let page = compare::page(self.sides, start).await?;
-        let stored = self.state.hashes(start, &page.end).await?;
+        let (stored, has_expiry) = self.state.hashes(start, &page.end).await?;
+        if has_expiry {
+            self.evidence.record_expiry();
+        }
+        if page.end.is_empty() {
+            self.evidence.record_comparison();
+        }
         self.pending.extend(compare::differing(page.local_rows.iter(), &stored));
         self.pending.extend(page.differing);
         Ok(page.end)
@@ -182,6 +214,7 @@ impl Replicator<'_> {
                 labels: self.labels,
                 states: [&here.state, &there.state],
                 expired: Default::default(),
+                loser: self.loser.clone(),
             };
             size += row.pairs.len() + here.state.live().len() + there.state.live().len();
             batch.push(BatchKey {
@@ -199,8 +232,14 @@ impl Replicator<'_> {
             return Err(LinkError::Other("the response lacks the requested keys".to_owned()));
         }
         self.find_expired(&mut batch).await?;
+        self.find_leases_of_loser(&mut batch).await?;
         for item in &mut batch {
             item.plan = item.key.plan(&pairs_of(&item.row));
+        }
+        let _sealing_keys = self.seal_plain_secrets(&mut batch).await;
+        if local_data.iter().chain(&remote_data).any(ReadKey::has_expiry) {
+            self.evidence.record_expiry();
+            self.evidence.report(self.sides, self.state).await?;
         }
         if batch.iter().any(|item| item.plan.removes_orphans) {
             // Fails if the copies may be those of a worker that has taken over since the pairs were read.
@@ -216,11 +255,7 @@ impl Replicator<'_> {
         for (at, item) in batch.iter().enumerate() {
             let written = [&received[at], &sent[at]];
             if let Some(refused) = written.into_iter().flatten().find(|it| !it.refused.is_empty()) {
-                self.refused = format!(
-                    "skipped key \"{}\": {}",
-                    item.position.escape_ascii(),
-                    refused.refused
-                );
+                self.record_skipped(item.position, &refused.refused);
                 continue;
             }
             self.pending.extend(item.plan.is_partial.then(|| item.position.clone()));
@@ -233,27 +268,85 @@ impl Replicator<'_> {
         Ok(batch.len())
     }
 
-    /// Finds the values of a batch that have expired on one side because they missed a touch.
+    fn record_skipped(&mut self, position: &[u8], why: &dyn std::fmt::Display) {
+        self.refused = format!("skipped key \"{}\": {why}", position.escape_ascii());
+    }
+
+    /// Postpones the plans that would copy a plain secret, until that is encrypted. Returns the keys in use.
+    async fn seal_plain_secrets(&mut self, batch: &mut [BatchKey<'_>]) -> Vec<SealingKey> {
+        let gateway = &self.sides[0].gateway;
+        let (catalog, mut in_use) = (gateway.node().catalog(), Vec::new());
+        let keyspace = catalog.keyspace(&self.keyspace.name).unwrap_or(self.keyspace);
+        for item in batch {
+            let sealed = seal_first(gateway, keyspace, item.position, &item.plan).await;
+            let Some(sealed) = sealed.transpose() else { continue };
+            item.plan = Plan { pairs: pairs_of(&item.row), ..Plan::default() };
+            match sealed {
+                Ok((changes, key)) => {
+                    (item.plan.changes, item.plan.is_partial) = (changes, true);
+                    in_use.push(key);
+                }
+                Err(error) => self.record_skipped(item.position, &error),
+            }
+        }
+        in_use
+    }
+
+    /// Finds the loser's values that have a lease. Only a key's newest write through the log can.
+    async fn find_leases_of_loser(&self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
+        let Some(loser) = self.loser.as_ref().filter(|_| supports_leases(&self.keyspace.options))
+        else {
+            return Ok(());
+        };
+        let (mut values, mut versions) = (Vec::new(), Vec::new());
+        for item in batch {
+            let dots = item.key.states[loser.side].live().map(|(dot, _)| *dot);
+            if let Some(dot) = dots.filter(|dot| dot.actor == Actor::LOG).max() {
+                let key = user_key(self.keyspace, item.position)?;
+                versions.push(v1::LinkVersion { key, revision: dot.counter });
+                values.push((&mut item.key.loser, dot));
+            }
+        }
+        let leases = leases::look_up(&self.sides[loser.side], versions).await?;
+        for ((of_key, dot), lease) in values.into_iter().zip(leases) {
+            if let Some(of_key) = of_key.as_mut().filter(|_| lease.id != 0) {
+                of_key.leased.insert(dot);
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the values of a batch that missed a touch on one side, and that no write there is known to have replaced.
     async fn find_expired(&self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
         for (side, cluster) in self.sides.iter().enumerate() {
             let mut missed = Vec::new();
             for (at, item) in batch.iter().enumerate() {
                 let found = item.key.missed_touches(side, &pairs_of(&item.row));
-                missed.extend(found.into_iter().map(|(dot, expiry)| (at, dot, expiry)));
+                missed.extend(found.into_iter().map(|touch| (at, touch)));
             }
             for chunk in missed.chunks(STEP_KEYS) {
-                let values = chunk.iter().map(|(at, dot, expiry)| expired::Value {
+                let values = chunk.iter().map(|(at, touch)| expired::Value {
                     position: batch[*at].position.clone(),
-                    dot: Some(dot_to_wire(*dot)),
-                    expiry: expiry.0,
+                    dot: Some(dot_to_wire(touch.dot)),
+                    expiry: touch.expiry.0,
                 });
                 let step = Step::Expired(Expired { values: values.collect() });
-                for ((at, dot, _), has_expired) in
-                    chunk.iter().zip(cluster.step(step).await?.expired)
-                {
-                    if has_expired {
-                        batch[*at].key.expired[side].insert(*dot);
+                let found = cluster.step(step).await?;
+                let mut undecided = 0;
+                for (index, (at, touch)) in chunk.iter().enumerate() {
+                    let is_undecided = touch.is_known
+                        && found.is_unknown.get(index) == Some(&true)
+                        && !is_planted(Bug::LinkTakesExpiryForDelete);
+                    undecided += usize::from(is_undecided);
+                    if is_undecided || found.expired.get(index) == Some(&true) {
+                        batch[*at].key.expired[side].insert(touch.dot);
                     }
+                }
+                if undecided > 0 {
+                    tracing::warn!(
+                        target: LOG_TARGET, keyspace = self.keyspace.name, values = undecided,
+                        "keeping touched values; the history no longer shows whether they were deleted"
+                    );
                 }
             }
         }
@@ -353,6 +446,12 @@ struct ReadKey {
     range: u64,
 }
 
+impl ReadKey {
+    fn has_expiry(&self) -> bool {
+        self.state.live().any(|(_, value)| value.expiry.is_some())
+    }
+}
+
 pub(super) fn decode_state(key: &link_step_response::Key) -> Result<KeyState, LinkError> {
     KeyState::decode(&key.state)
         .map_err(|error| LinkError::Other(format!("failed to decode key state: {error}")))
@@ -402,7 +501,7 @@ async fn write(
     let count = changes.len();
     let written = match count {
         0 => Vec::new(),
-        _ => side.step(Step::Write(Write { changes })).await?.written,
+        _ => side.step(Step::Write(Write { changes, retention: None })).await?.written,
     };
     if written.len() != count {
         return Err(LinkError::Other("the response lacks results for some changes".to_owned()));

@@ -16,6 +16,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Reason, Revision, Timestamp};
 use tokio::time::Instant;
 
+use super::secrets::{MARKS_INTERVAL, exchange_marks};
 use super::side::{KeyChange, Sides, describe, next_update};
 use super::state::LinkState;
 use super::{LinkError, STEP_TIMEOUT, compare, leases};
@@ -105,6 +106,7 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
     // When maintenance last ran, and how many keys had been received when leases were last revoked.
     let (mut maintained, mut revoked_at) = (Instant::now(), None);
     let (mut pending, mut complete) = (PendingChanges::default(), 0);
+    let mut marks_exchanged = Instant::now();
     loop {
         let mut wait = if position.is_none() { IDLE_WAIT } else { Duration::ZERO };
         for _ in 0..ROUND_MESSAGES {
@@ -113,6 +115,10 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
             };
             update.changed.into_iter().for_each(|changed| pending.add(changed));
             complete = complete.max(update.complete.unwrap_or(0));
+        }
+        if marks_exchanged.elapsed() >= MARKS_INTERVAL {
+            exchange_marks(sides, state).await?;
+            marks_exchanged = Instant::now();
         }
         state.progress.is_comparing = position.is_some();
         state.progress.problem.clear();
@@ -194,6 +200,10 @@ async fn apply(sides: &Sides, state: &mut LinkState, values: Values) -> Result<(
         let mut lease_ids = Vec::new().into_iter();
         if !versions.is_empty() && !is_planted(Bug::CopyWithoutLeases) {
             lease_ids = leases::grant_for(sides, versions).await?.into_iter();
+        }
+        if values.peek().is_some() {
+            // Until the last part is applied, the copy must not be promoted.
+            state.progress.whole_from = state.progress.whole_from.max(state.progress.applying);
         }
         let count = changes.len() as u64;
         let deadline = state.begin_write().await?;

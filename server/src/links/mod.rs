@@ -7,7 +7,8 @@
 //! identifies the amounts of counters. `leases` carries leases to a copy. `side` sends steps to either
 //! cluster, `steps` serves them, `state` holds the durable state, and `admin` has the operator commands.
 //! `leased_copies` removes the values whose lease is in the other cluster when a bidirectional link ends.
-//! `recoveries` reacts to the loss of writes.
+//! `recoveries` reacts to the loss of writes. `retention` has the clusters keep the evidence of deletes, `relink`
+//! joins keyspaces that were linked before, and `secrets` passes on secret marks.
 
 mod actors;
 mod admin;
@@ -20,6 +21,9 @@ mod leases;
 mod origins;
 mod pairs;
 mod recoveries;
+mod relink;
+mod retention;
+mod secrets;
 mod side;
 mod state;
 mod steps;
@@ -42,9 +46,12 @@ use quorate_types::{RangeId, chain};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-pub(crate) use self::admin::{create_link, drop_link, list_links};
+pub(crate) use self::admin::{alter_link, create_link, drop_link, list_links};
 use self::leased_copies::{clean_up, cleanups};
 use self::recoveries::{INCARNATION_CHANGED, StopAlarm, handle_recovery};
+use self::relink::Loser;
+pub(crate) use self::secrets::check_marks_of_copy;
+use self::secrets::exchange_marks;
 use self::side::{Side, describe};
 use self::state::LinkState;
 pub(crate) use self::steps::link_step;
@@ -73,6 +80,8 @@ enum LinkError {
          run `quorate upgrade finish` there"
     )]
     Outdated(ClusterVersion),
+    #[error("failed to change the secret mark of `{prefix}` in {cluster} cluster: {cause}")]
+    Mark { prefix: String, cluster: &'static str, cause: String },
     #[error("{0}")]
     Other(String),
 }
@@ -80,7 +89,8 @@ enum LinkError {
 /// A task for the link with this ID.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
-    Replication(u64),
+    /// Also has the link's endpoints, so that the task is replaced when they change.
+    Replication(u64, Vec<String>),
     Cleanup(u64),
 }
 
@@ -109,7 +119,9 @@ pub(crate) async fn run(gateway: WeakGateway) {
         workers.retain(|job, task| {
             let stays = !task.is_finished()
                 && match job {
-                    Job::Replication(id) => wanted().any(|link| link.id == *id),
+                    Job::Replication(id, endpoints) => {
+                        wanted().any(|link| link.id == *id && link.endpoints == *endpoints)
+                    }
                     Job::Cleanup(id) => scheduled().any(|(link_id, _)| link_id == *id),
                 };
             if !stays {
@@ -119,7 +131,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
         });
         for link in wanted() {
             let begin = || tasks.spawn(run_link(gateway.clone(), link.clone()));
-            workers.entry(Job::Replication(link.id)).or_insert_with(begin);
+            workers.entry(Job::Replication(link.id, link.endpoints.clone())).or_insert_with(begin);
         }
         for (id, keyspace) in scheduled() {
             let begin = || tasks.spawn(clean_up(gateway.clone(), id, keyspace.clone()));
@@ -169,11 +181,12 @@ async fn replicate(
     let sides = [Side::local(gateway, link), Side::remote(gateway, link)?];
     handle_recovery(link, state).await?;
     let described = describe(&sides).await?;
+    exchange_marks(&sides, state).await?;
     alarm.clear();
     match link.kind() {
         Kind::Copy => copy::replicate(&sides, state).await,
         Kind::BothWays | Kind::Joined | Kind::Unspecified => {
-            bidirectional::replicate(&sides, &described, state).await
+            bidirectional::replicate(&sides, &described, Loser::of(link), state).await
         }
     }
 }

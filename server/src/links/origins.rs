@@ -6,6 +6,7 @@
 
 use quorate_proto::v1;
 use quorate_proto::v1::link_step_request::{List, Read, Step};
+use quorate_proto::v1::link_step_response::Row;
 use quorate_types::causal::{Actor, KeyState, Origin};
 use quorate_types::stable_hash;
 
@@ -85,15 +86,19 @@ pub(super) async fn may_share_amounts(
 
 /// Reads the first keys of a keyspace. Returns `None` if it is known to be empty.
 async fn sample(side: &Side) -> Result<Option<Vec<KeyState>>, LinkError> {
+    let Some(rows) = first_rows(side).await? else { return Ok(None) };
+    let positions = rows.into_iter().take(SAMPLE_KEYS_MAX).map(|row| row.position).collect();
+    let keys = side.step(Step::Read(Read { positions, accepts_amendments: true })).await?.keys;
+    keys.iter().map(decode_state).collect::<Result<_, _>>().map(Some)
+}
+
+/// Lists the first keys of a keyspace. Returns `None` if it is known to be empty.
+pub(super) async fn first_rows(side: &Side) -> Result<Option<Vec<Row>>, LinkError> {
     let mut list = List::default();
     for _ in 0..SAMPLE_PAGES_MAX {
         let page = side.step(Step::List(list.clone())).await?;
         if !page.rows.is_empty() {
-            let rows = page.rows.into_iter().take(SAMPLE_KEYS_MAX);
-            let positions = rows.map(|row| row.position).collect();
-            let keys =
-                side.step(Step::Read(Read { positions, accepts_amendments: true })).await?.keys;
-            return keys.iter().map(decode_state).collect::<Result<_, _>>().map(Some);
+            return Ok(Some(page.rows));
         }
         if page.resume.is_empty() {
             return Ok(None);

@@ -3,8 +3,8 @@
 //! A dot has meaning only within one cluster, so a replicated value has a dot in each, and the link stores
 //! the pair. A value without a pair is new, and is copied to the other cluster. If a cluster's causal context
 //! contains its dot of a pair but the value is gone, a write there has seen and replaced the value, so it is
-//! removed from the other cluster too. Apart from that, only duplicates and the leased copies of earlier links
-//! are ever removed. Concurrent writes therefore remain siblings, as they do within one cluster.
+//! removed from the other cluster too. Apart from that, only duplicates, the leased copies of earlier links and
+//! the values of a loser (`relink`) are ever removed. Concurrent writes therefore remain siblings, as they do within one cluster.
 //!
 //! A pair is stored as *pending* before its value is written, with a dot that the link assigns (`actors`). After
 //! a crash, the target's context therefore shows whether the value never arrived or was replaced there. The
@@ -21,6 +21,7 @@ use quorate_types::{Timestamp, stable_hash};
 
 use super::amendments::missing_amendment;
 use super::origins::Labels;
+use super::relink::Loser;
 
 /// Maximum number of values added to a key on one side, or cancelled there, in one change.
 pub(super) const ADDS_MAX: usize = 256;
@@ -50,8 +51,18 @@ pub(super) struct Key<'a> {
     pub(super) is_typed: bool,
     pub(super) labels: Labels,
     pub(super) states: [&'a KeyState; 2],
-    /// For each side, those of [`Key::missed_touches`] that have expired instead of being replaced.
+    /// For each side, those of [`Key::missed_touches`] that are not known to have been replaced.
     pub(super) expired: [Dots; 2],
+    pub(super) loser: Option<Loser>,
+}
+
+/// A value that is gone from one side, while a touch has extended it on the other side.
+pub(super) struct MissedTouch {
+    pub(super) dot: Dot,
+    /// An expiry that it may have had on the first side.
+    pub(super) expiry: Timestamp,
+    /// Whether the link knows that it has had this expiry.
+    pub(super) is_known: bool,
 }
 
 /// A value that one side must add.
@@ -85,7 +96,7 @@ pub(super) struct Plan {
     pub(super) changes: [Change; 2],
     /// Whether work remains for another round.
     pub(super) is_partial: bool,
-    /// Whether a change removes a leased copy because it has no pair.
+    /// Whether a change removes a value because it has no pair.
     pub(super) removes_orphans: bool,
 }
 
@@ -148,6 +159,7 @@ impl Key<'_> {
             Some(origin) if self.labels.is_from(1 - side, &origin) => {
                 Identity::Part(1 - side, origin.dot)
             }
+            Some(origin) if self.labels.is_from(side, &origin) => Identity::Part(side, origin.dot),
             Some(_) | None => Identity::Part(side, dot),
         }
     }
@@ -155,8 +167,10 @@ impl Key<'_> {
     /// The add that copies a value of `side` to the other side.
     fn add_of(&self, side: usize, source: Dot, value: &Value) -> Add {
         let mut value = value.clone();
-        if self.is_typed {
-            let origin = Origin { keyspace: self.labels.current[side], dot: source };
+        if self.is_typed
+            && let Identity::Part(writer, dot) = self.identity(side, source, &value)
+        {
+            let origin = Origin { keyspace: self.labels.current[writer], dot };
             value.payload = origin.prefix(&Origin::split_payload(&value.payload).1);
         }
         Add { source, dot: None, value, is_leased: false }
@@ -168,17 +182,22 @@ impl Key<'_> {
 
     /// The values that are gone from `side`, while a touch has extended them on the other side. Each is given with
     /// its last known expiry, and with the time of that touch, when an earlier one may have shortened it on `side`.
-    pub(super) fn missed_touches(&self, side: usize, pairs: &[Pair]) -> Vec<(Dot, Timestamp)> {
+    pub(super) fn missed_touches(&self, side: usize, pairs: &[Pair]) -> Vec<MissedTouch> {
         let gone = pairs.iter().filter(|pair| self.is_replaced(side, pair.dots[side]));
         let missed = gone.filter_map(|pair| {
-            let expiry = pair.expiry?;
             let (_, other) = self.states[1 - side].live().find(|it| it.0 == pair.dots[1 - side])?;
+            let touched = Some(other.amendments.touched).filter(|at| *at > Timestamp::ZERO);
+            let after_touch = touched.map(|at| Timestamp(at.0.saturating_add(1)));
+            let expiry = pair.expiry.or(after_touch)?;
             // A write after the expiry would have replaced the value.
             let mut writes = self.states[side].live().filter(|(dot, _)| !dot.actor.is_link());
             let is_kept = other.expiry.is_some_and(|at| at > expiry)
                 && writes.all(|(_, it)| it.timestamp < expiry);
-            let after_touch = Timestamp(other.amendments.touched.0.saturating_add(1)).min(expiry);
-            is_kept.then(|| [expiry, after_touch].map(|at| (pair.dots[side], at)))
+            let guess = after_touch.filter(|at| pair.expiry.is_none_or(|known| *at < known));
+            let missed = [(pair.expiry, true), (guess, false)].map(|(expiry, is_known)| {
+                Some(MissedTouch { dot: pair.dots[side], expiry: expiry?, is_known })
+            });
+            is_kept.then(|| missed.into_iter().flatten())
         });
         missed.flatten().collect()
     }
@@ -247,6 +266,10 @@ impl Key<'_> {
         let theirs: BTreeMap<Identity, Dot> = identities(1).into_iter().collect();
         for (identity, local) in identities(0) {
             if let (Some(remote), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
+                let copies = [(local, unpaired[0][&local]), (*remote, unpaired[1][remote])];
+                if self.loser.as_ref().is_some_and(|it| it.has_other_expiry(copies)) {
+                    continue;
+                }
                 plan.pairs.push(Pair::of_copy(local, 1, *remote, unpaired[0][&local]));
                 // The next round exchanges the amendments.
                 plan.is_partial |= unpaired[0][&local].amendments != unpaired[1][remote].amendments;
@@ -262,7 +285,19 @@ impl Key<'_> {
                     Identity::Part(writer, dot) if writer == other => Some(dot),
                     Identity::Part(..) | Identity::Value(..) => None,
                 };
-                match (paired.get(&identity), original) {
+                // A value whose copy has expired is without a pair too, but is no older than this link.
+                if self.loser.as_ref().is_some_and(|it| it.gives_up(side, *dot, value))
+                    && stored_pairs.iter().all(|pair| pair.dots[side] != *dot)
+                {
+                    plan.changes[side].replaces.insert(*dot);
+                    plan.removes_orphans = true;
+                    continue;
+                }
+                let is_taken_back = |part: &Dot| {
+                    let takes_back = |it: &Loser| it.takes_back(other, self.states[other], *part);
+                    self.is_replaced(other, *part) && self.loser.as_ref().is_some_and(takes_back)
+                };
+                match (paired.get(&identity), original.filter(|part| !is_taken_back(part))) {
                     // A duplicate. Remove it only once the pair is stored: until then, another worker may
                     // treat it as the original.
                     (Some(true), _) => drop(plan.changes[side].replaces.insert(*dot)),
@@ -349,6 +384,7 @@ mod tests {
         counters: [u64; 2],
         now: u64,
         pairs: Vec<Pair>,
+        loser: Option<Loser>,
     }
 
     const ACTOR: Actor = Actor { disk: 1, start: 1 };
@@ -361,6 +397,7 @@ mod tests {
                 counters: [0; 2],
                 now: 0,
                 pairs: Vec::new(),
+                loser: None,
             }
         }
 
@@ -401,6 +438,7 @@ mod tests {
                 labels: Labels { current: [7, 8], incarnations: [1, 1] },
                 states: [local, remote],
                 expired: Default::default(),
+                loser: self.loser.clone(),
             };
             let Plan { mut pairs, changes, .. } = key.plan(&self.pairs);
             for (side, change) in changes.into_iter().enumerate() {
@@ -429,6 +467,24 @@ mod tests {
             if stores_pairs {
                 self.pairs = pairs;
             }
+        }
+
+        /// Replaces the link with a new one, and runs its first comparison.
+        fn relink(&mut self, winner: v1::LinkWinner, meanwhile: impl FnOnce(&mut Self)) {
+            let link =
+                v1::Link { winner: winner.into(), wins_before: self.now + 1, ..Default::default() };
+            (self.pairs, self.loser) = (Vec::new(), Loser::of(&link));
+            meanwhile(self);
+            (0..3).for_each(|_| self.run_round(1, true));
+            self.loser = None;
+        }
+
+        fn sums(&self) -> [i64; 2] {
+            let amount = |payload: Bytes| match Part::decode(&payload) {
+                Ok(Part::Amount(amount)) => amount,
+                other => panic!("{other:?}"),
+            };
+            [0, 1].map(|side| self.values(side).into_iter().map(amount).sum::<i64>())
         }
 
         fn values(&self, side: usize) -> Vec<Bytes> {
@@ -500,12 +556,44 @@ mod tests {
                 }
             }
             (0..3).for_each(|_| key.run_round(1, true));
-            let amount = |payload: Bytes| match Part::decode(&payload) {
-                Ok(Part::Amount(amount)) => amount,
-                other => panic!("{other:?}"),
-            };
-            let sums = [0, 1].map(|side| key.values(side).into_iter().map(amount).sum::<i64>());
-            assert_eq!(sums, [total; 2], "seed {seed}");
+            assert_eq!(key.sums(), [total; 2], "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_winner_imposes_its_values_but_not_on_later_writes() {
+        let mut key = LinkedKeyModel::new(ConflictPolicy::Siblings);
+        key.write(0, Update::Put("shared".into()));
+        key.run_round(1, true);
+        key.write(1, Update::Put("won".into()));
+        key.relink(v1::LinkWinner::Remote, |_| ());
+        assert_eq!([key.values(0), key.values(1)], [["won"], ["won"]]);
+        key.write(0, Update::Delete);
+        key.relink(v1::LinkWinner::Local, |_| ());
+        assert!(key.values(0).is_empty() && key.values(1).is_empty());
+        key.relink(v1::LinkWinner::Local, |key| key.write(1, Update::Put("later".into())));
+        assert_eq!([key.values(0), key.values(1)], [["later"], ["later"]]);
+    }
+
+    #[test]
+    fn a_counter_has_its_winners_total_through_any_series_of_links() {
+        for seed in 0..300 {
+            let (mut rng, mut key) =
+                (SeededRng::new(seed), LinkedKeyModel::new(ConflictPolicy::Counter));
+            for _ in 0..6 {
+                let (before, mut added) = (key.sums()[0], 0);
+                for _ in 0..rng.below(4) {
+                    key.write(rng.below(2) as usize, Update::Increment(1));
+                    added += 1;
+                }
+                let (winner, total) = match rng.below(3) {
+                    0 => (v1::LinkWinner::Local, key.sums()[0]),
+                    1 => (v1::LinkWinner::Remote, key.sums()[1]),
+                    _ => (v1::LinkWinner::Both, before + added),
+                };
+                key.relink(winner, |_| ());
+                assert_eq!(key.sums(), [total; 2], "seed {seed}, {winner:?}");
+            }
         }
     }
 }

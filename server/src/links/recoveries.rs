@@ -48,7 +48,7 @@ impl StopAlarm<'_> {
     pub(super) fn record(&self, error: &LinkError) {
         let state = match error {
             LinkError::HistoryEnded(_) => "has stopped",
-            LinkError::Outdated(_) => "is paused",
+            LinkError::Outdated(_) | LinkError::Mark { .. } => "is paused",
             LinkError::Local(_) | LinkError::Remote(_) | LinkError::Other(_) => {
                 return self.clear();
             }

@@ -17,6 +17,7 @@ use quorate_proto::v1::{self, link_step_request::Step};
 use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 
+use super::secrets::set_local_mark;
 use super::{LinkError, STEP_TIMEOUT};
 use crate::links::steps::{ANY_INCARNATION, link_step};
 
@@ -33,6 +34,8 @@ pub(super) struct Side {
     pub(super) keyspace: String,
     pub(super) incarnation: u64,
     link: u64,
+    /// Whether the link keeps a read-only copy.
+    pub(super) is_copy: bool,
 }
 
 /// This cluster at index 0, and the other at index 1.
@@ -73,6 +76,7 @@ impl Side {
             keyspace: link.keyspace.clone(),
             incarnation: catalog.keyspace(&link.keyspace).map_or(0, |value| value.incarnation),
             link: link.id,
+            is_copy: link.kind() == v1::link::Kind::Copy,
         }
     }
 
@@ -134,6 +138,17 @@ impl Side {
             return Err(LinkError::HistoryEnded(subject));
         }
         Ok(described)
+    }
+
+    /// Marks a prefix secret, or removes its mark.
+    pub(super) async fn set_mark(&self, prefix: &str, is_marked: bool) -> Result<(), LinkError> {
+        match &self.client {
+            Some(client) => {
+                let admin = client.admin().wait_for_all_nodes(false);
+                Ok(admin.set_secret(&self.keyspace, prefix, is_marked).await?)
+            }
+            None => Ok(set_local_mark(&self.gateway, &self.keyspace, prefix, is_marked).await?),
+        }
     }
 
     #[boxed_future]

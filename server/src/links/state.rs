@@ -300,26 +300,27 @@ impl LinkState {
         response.succeeded.then_some(()).ok_or_else(taken_over)
     }
 
-    /// Returns the stored hashes from `start` up to, but excluding, `end`. An empty `end` means no upper
-    /// bound.
+    /// Returns the stored hashes from `start` up to, but excluding, `end`, and whether a pair there has an expiry.
+    /// An empty `end` means no upper bound.
     pub(super) async fn hashes(
         &self,
         start: &Bytes,
         end: &Bytes,
-    ) -> Result<Vec<Row>, GatewayError> {
+    ) -> Result<(Vec<Row>, bool), GatewayError> {
         let mut scan = v1::ScanRequest {
             keyspace: self.keyspace.clone(),
             start: row_key(start),
             end: if end.is_empty() { prefix_end(PAIRS_PREFIX) } else { row_key(end) },
             ..v1::ScanRequest::default()
         };
-        let mut rows = Vec::new();
+        let (mut rows, mut has_expiry) = (Vec::new(), false);
         while scan.start < scan.end {
             let request = Request::Scan(scan.clone());
             let page: v1::ScanResponse =
                 execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
             for entry in page.entries {
-                let (v1::LinkedKey { position, hash, .. }, _) = decode_row(Some(entry))?;
+                let (v1::LinkedKey { position, hash, pairs }, _) = decode_row(Some(entry))?;
+                has_expiry |= pairs.iter().any(|pair| pair.expiry > 0);
                 rows.push(Row { position, hash });
             }
             if page.next_page_token.is_empty() {
@@ -327,6 +328,6 @@ impl LinkState {
             }
             scan.page_token = page.next_page_token;
         }
-        Ok(rows)
+        Ok((rows, has_expiry))
     }
 }

@@ -31,11 +31,13 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
-use super::amendments::{amend, has_expired};
+use super::amendments::{Fate, amend, fate_of};
 use super::leased_copies::{check_still_linked, supports_leases, with_link_dropped};
 use super::leases::{lease_ids, leases_of};
 use super::pairs::{ADDS_MAX, dot_from_wire, hash_of, hash_of_values};
 use super::recoveries::INCARNATION_CHANGED;
+use super::retention::retain;
+use super::secrets::is_exposed;
 use crate::links::execute_for_link;
 
 /// Maximum keys per page, and the size in bytes at which a page or a read response ends.
@@ -80,6 +82,9 @@ pub(crate) async fn link_step(
             response.incarnation = keyspace.incarnation;
             response.cluster_version = catalog.cluster_version().0;
             response.cluster_id = catalog.cluster_id();
+            response.catalog_epoch = catalog.epoch();
+            response.was_linked = catalog.was_linked(keyspace);
+            response.has_access_control = Some(catalog.access().is_enabled());
             response.is_recovered = !keyspace.recovered_at().is_none();
             response.is_restored = keyspace.restore.is_some() || response.is_recovered;
         }
@@ -88,6 +93,8 @@ pub(crate) async fn link_step(
                 keyspace: keyspace.name.clone(),
                 kind: Kind::Joined.into(),
                 endpoints: Vec::new(),
+                winner: v1::LinkWinner::Unspecified.into(),
+                wins_before: 0,
                 ..link
             };
             gateway
@@ -145,13 +152,18 @@ pub(crate) async fn link_step(
                 return Err(GatewayError::field("expired", problem));
             }
             let lookups =
-                stream::iter(asked.values).map(|it| has_expired(gateway, keyspace, it, deadline));
-            response.expired = lookups.buffered(CONCURRENCY).try_collect().await?;
+                stream::iter(asked.values).map(|it| fate_of(gateway, keyspace, it, deadline));
+            let fates: Vec<Fate> = lookups.buffered(CONCURRENCY).try_collect().await?;
+            (response.expired, response.is_unknown) =
+                fates.iter().map(|it| (*it == Fate::Expired, *it == Fate::Unknown)).unzip();
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
             return Err(link_dropped());
         }
         Step::Write(write) => {
+            if let Some(retention) = write.retention {
+                retain(gateway, keyspace, retention, deadline).await?;
+            }
             response.written = apply_changes(gateway, keyspace, write.changes, deadline).await?;
         }
     }
@@ -521,6 +533,11 @@ fn validate_change(
                 payload.len(),
                 options.value_max_bytes
             );
+            return Err(GatewayError::field("value", problem));
+        }
+        if is_exposed(&keyspace.options, &user_key, payload) {
+            let problem =
+                "is not encrypted, but the key is secret in the receiving cluster; mark it in both";
             return Err(GatewayError::field("value", problem));
         }
         if is_typed && let Err(error) = Part::decode(payload) {

@@ -90,7 +90,7 @@ impl LinkedClusters {
         let sides = [0, 1].map(|side| Side::local(self.gateway(side), &self.link));
         let mut state = LinkState::take_over(self.gateway(0), &self.link).await.unwrap();
         let described = describe(&sides).await.unwrap();
-        let worker = bidirectional::replicate(&sides, &described, &mut state);
+        let worker = bidirectional::replicate(&sides, &described, None, &mut state);
         // A worker may also fail, for example during a split.
         let _ = tokio::time::timeout(time, worker).await;
     }

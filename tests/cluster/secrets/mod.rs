@@ -2,6 +2,7 @@
 
 mod files;
 mod keys;
+mod links;
 
 use std::path::Path;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use quorate_proto::v1;
 use quorate_proto::v1::link::Kind;
 use quorate_types::format_duration;
@@ -13,6 +13,17 @@ use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::output::table::table;
 
+/// The keyspace whose contents both have after `link create`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(in crate::cli) enum Winner {
+    /// The other cluster loses the values that this one lacks
+    Local,
+    /// This cluster loses the values that the other one lacks
+    Remote,
+    /// Both keep all values, so those that one has deleted or replaced reappear
+    Both,
+}
+
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum LinkCommand {
     /// Link a keyspace to the keyspace of the same name in another cluster
@@ -21,6 +32,7 @@ pub(in crate::cli) enum LinkCommand {
 
 Mixed and eventual keyspaces replicate in both directions. For a strong keyspace, this cluster gets
 a read-only copy. If the keyspace does not exist here, it is created with the remote options.
+Keyspaces that have had a link before need --winner.
 
 This cluster's nodes run the replication. Each needs the credentials for the other cluster in
 DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in `token`.")]
@@ -33,9 +45,27 @@ DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in
         /// Turn an existing strong keyspace into a copy; keys that the other cluster lacks are deleted
         #[arg(long)]
         overwrite: bool,
-        /// Link even if the counters of both keyspaces may share amounts, which are then counted twice
+        /// Which keyspace wins where the two differ, for a two-way link
+        #[arg(long, value_enum, conflicts_with = "overwrite")]
+        winner: Option<Winner>,
+        /// Like --winner both, even if counters may share amounts, which are then counted twice
         #[arg(long)]
         force: bool,
+        /// Link even if that copies data from a cluster with access control to one without
+        #[arg(long)]
+        without_access_control: bool,
+    },
+    /// Change the endpoints of a link; it keeps its progress
+    #[command(after_help = "Example:
+  quorate link alter east east-3:7450,east-4:7450
+
+Run it in the cluster that runs the link. The endpoints must serve the linked keyspace.")]
+    Alter {
+        /// Link name
+        name: String,
+        /// New endpoints of the other cluster, as reachable from this cluster's nodes
+        #[arg(value_name = "ENDPOINTS")]
+        there: String,
     },
     /// List all links and their replication lag
     #[command(after_help = "Example:\n  quorate link list")]
@@ -44,14 +74,15 @@ DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in
     #[command(after_help = "Example:
   quorate link promote east
 
-Removes the link. Writes that were not yet replicated are missing from the copy. Leases expire one
-TTL later, unless their holders renew them here. The source is not prevented from accepting more
-writes, so keep clients away from it. To fail back, run `link create --overwrite` on the former
-source to make it a copy of this cluster.")]
+Removes the link. If the source responds, the copy first gets most of --timeout to catch up. Writes
+that were not replicated by then are missing from it. Leases expire one TTL later, unless their
+holders renew them here. The source is not prevented from accepting more writes, so keep clients
+away from it. To fail back, run `link create --overwrite` on the former source to make it a copy of
+this cluster.")]
     Promote {
         /// Link name
         name: String,
-        /// Promote even if the copy is still being filled or repaired
+        /// Promote at once, even if the copy is still being filled or repaired
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -62,7 +93,8 @@ source to make it a copy of this cluster.")]
   quorate link drop east
 
 Each cluster deletes the values whose lease is in the other cluster.
-If you link the keyspaces again, values that were deleted or replaced in between reappear.")]
+To link the keyspaces again, you must choose which one wins. `link alter` changes the endpoints
+of a link without dropping it.")]
     Drop {
         /// Link name
         name: String,
@@ -75,13 +107,21 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
     let Session { client, mut output } = session;
     let admin = client.admin();
     match command {
-        LinkCommand::Create { name, there, overwrite, force } => {
+        LinkCommand::Create { name, there, overwrite, winner, force, without_access_control } => {
+            let winner = match winner {
+                None => v1::LinkWinner::Unspecified,
+                Some(Winner::Local) => v1::LinkWinner::Local,
+                Some(Winner::Remote) => v1::LinkWinner::Remote,
+                Some(Winner::Both) => v1::LinkWinner::Both,
+            };
             let request = v1::CreateLinkRequest {
                 name,
                 keyspace: client.keyspace_name().to_owned(),
-                endpoints: there.split(',').map(|item| item.trim().to_owned()).collect(),
+                endpoints: endpoints(&there),
                 overwrite,
                 force,
+                winner: winner.into(),
+                without_access_control,
             };
             let link = admin.create_link(request).await?;
             let description = if link.kind() == Kind::Copy {
@@ -99,6 +139,14 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
                 lag_ms: None,
             };
             output.text_or_json(format_args!("{text}"), &as_json(&status))?;
+        }
+        LinkCommand::Alter { name, there } => {
+            let request = v1::AlterLinkRequest { name, endpoints: endpoints(&there) };
+            let link = admin.alter_link(request).await?;
+            output.text_or_json(
+                format_args!("altered {}: it now uses {}", link.name, link.endpoints.join(",")),
+                &json!({"name": link.name, "endpoints": link.endpoints}),
+            )?;
         }
         LinkCommand::List => {
             let links = admin.list_links().await?;
@@ -141,6 +189,10 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
         }
     }
     output.flush()
+}
+
+fn endpoints(list: &str) -> Vec<String> {
+    list.split(',').map(|item| item.trim().to_owned()).collect()
 }
 
 fn kind(link: &v1::Link) -> &'static str {

@@ -69,6 +69,13 @@ impl Admin for Server {
         Err(Status::unimplemented("not scripted"))
     }
 
+    async fn alter_link(
+        &self,
+        _: tonic::Request<v1::AlterLinkRequest>,
+    ) -> Result<tonic::Response<v1::AlterLinkResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn list_links(
         &self,
         _: tonic::Request<v1::ListLinksRequest>,
