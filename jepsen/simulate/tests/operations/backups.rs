@@ -8,14 +8,19 @@ use quorate_backup::restore::{Plan, RestoreOptions};
 use quorate_backup::{Archive, Backup, BackupError, BackupWriter, Observer};
 use quorate_proto::v1::index::State;
 use quorate_types::Timestamp;
+use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::keyspaces::SHORT_HISTORY;
 use crate::model::Keyspace;
+use crate::outages::COLLECTION_DELAY;
 use crate::run::{KEYSPACE_NAMES, OrViolation, POLL_INTERVAL, Run, Target, Verdict};
 
 /// The interval of a continuous backup.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// A backup at this rate takes a few seconds for each key.
+const SLOW_BYTES_PER_SECOND: u64 = 15;
 
 /// A continuous backup of one cluster.
 pub struct Follower {
@@ -45,14 +50,28 @@ impl Observer for Silent {
     fn on_message(&self, _: &str) {}
 }
 
+/// Signals that a backup has chosen its revision, and is reading.
+#[derive(Default)]
+struct FirstPage(Notify);
+
+impl Observer for FirstPage {
+    fn on_progress(&self, _: u64, _: u64) {
+        self.0.notify_one();
+    }
+    fn on_message(&self, _: &str) {}
+}
+
 impl Run {
     fn targets(&self, cluster: usize) -> Vec<Target> {
         let all = self.model.keys().copied();
         all.filter(|target| target.cluster == cluster).collect()
     }
 
-    /// Adds a restore point: a time that the cluster's continuous backup covers, or else a new backup.
-    pub async fn backup(&mut self, cluster: usize) -> Verdict {
+    /// What a backup of a cluster must contain if it starts now.
+    async fn expected_backup(
+        &mut self,
+        cluster: usize,
+    ) -> Verdict<BTreeMap<&'static str, Keyspace>> {
         let mut keyspaces = BTreeMap::new();
         for target in self.targets(cluster) {
             let is_linked = self.links.contains_key(target.name);
@@ -67,6 +86,58 @@ impl Run {
             keyspace.may_have_duplicates = self.is_copy(target);
             keyspaces.insert(target.name, keyspace);
         }
+        Ok(keyspaces)
+    }
+
+    /// Makes a backup that takes longer than the history while `target` is written, and checks its restore.
+    pub async fn slow_backup(&mut self, target: Target) -> Verdict {
+        // An eventual keyspace has no snapshot.
+        if self.model[&target].option("mode") == "eventual" {
+            return Ok(());
+        }
+        self.shorten_history(target).await?;
+        self.write_some_keys(target).await?;
+        let keyspaces = self.expected_backup(target.cluster).await?;
+        let (archive, first_page) = (self.archives[target.cluster].clone(), FirstPage::default());
+        let writer = BackupWriter {
+            admin: self.clusters[target.cluster].client("default").admin(),
+            archive: &archive,
+            keyspaces: Vec::new(),
+            bytes_per_second: SLOW_BYTES_PER_SECOND,
+            full_every: Duration::from_secs(self.pick(&[0, 86_400])),
+            observer: &first_page,
+        };
+        let started = Instant::now();
+        let create = async {
+            let created = writer.create().await;
+            first_page.0.notify_one();
+            (created, started.elapsed())
+        };
+        let write = async {
+            first_page.0.notified().await;
+            self.write_some_keys(target).await?;
+            sleep(SHORT_HISTORY).await;
+            self.write_some_keys(target).await
+        };
+        let ((created, took), written) = tokio::join!(Box::pin(create), Box::pin(write));
+        written?;
+        let backup = created.or_violation("back up")?.backup;
+        archive.verify(&backup, &Silent).await.or_violation("verify a backup")?;
+        let is_slow = took > SHORT_HISTORY + COLLECTION_DELAY;
+        self.record(
+            if is_slow { "slow backup" } else { "backup" },
+            format!("{target} in {took:?}"),
+        );
+        let at = Timestamp(backup.last.through);
+        let point = RestorePoint { archive: archive.clone(), id: backup.id, at, keyspaces };
+        let restored = Target { name: "restored", ..target };
+        self.restore_from(&point, target.name, restored).await?;
+        self.destroy(restored).await
+    }
+
+    /// Adds a restore point: a time that the cluster's continuous backup covers, or else a new backup.
+    pub async fn backup(&mut self, cluster: usize) -> Verdict {
+        let keyspaces = self.expected_backup(cluster).await?;
         if self.followers.contains_key(&cluster) {
             let point = self.followed_point(cluster, keyspaces).await?;
             self.restore_points.push(point);

@@ -10,13 +10,24 @@ use tokio::time::sleep;
 use crate::model::{Keyspace, options_of};
 use crate::run::{OrViolation, POLL_INTERVAL, Run, Target, Verdict};
 
-const HISTORIES_MS: [u64; 3] = [3_000, 300_000, 86_400_000];
+pub const SHORT_HISTORY: Duration = Duration::from_secs(3);
+const HISTORIES_MS: [u64; 3] = [SHORT_HISTORY.as_millis() as u64, 300_000, 86_400_000];
 const SPLIT_KEYS: [&str; 3] = ["b/", "c/", "c/2"];
 /// Rejects some of the values that `writes` draws.
 const SCHEMA: &str = r#"{"properties":{"term":{"maximum":2}}}"#;
 
 impl Run {
     pub async fn create(&mut self, target: Target) -> Verdict {
+        if self.mix.has_lifetimes && !self.one_in(6) {
+            let (mode, conflict) = self.pick(&[
+                ("mixed", "siblings"),
+                ("mixed", "siblings"),
+                ("mixed", "last_write_wins"),
+                ("strong", "siblings"),
+            ]);
+            let partitioning = self.pick(&["ordered", "hash(2)"]);
+            return self.create_with(target, mode, conflict, partitioning).await;
+        }
         let mode = self.pick(&["strong", "strong", "mixed", "eventual"]);
         let conflict = match mode {
             "strong" => "siblings",
@@ -70,6 +81,17 @@ impl Run {
         let dropped = self.admin(target).drop_keyspace(target.name).await;
         dropped.or_violation("drop the keyspace")?;
         self.clusters[target.cluster].await_catalog().await
+    }
+
+    /// Gives a keyspace the shortest history.
+    pub async fn shorten_history(&mut self, target: Target) -> Verdict {
+        let change = KeyspaceChange { history: Some(SHORT_HISTORY), ..KeyspaceChange::default() };
+        let altered = self.admin(target).alter_keyspace(target.name, change).await;
+        if self.unless_refused(&format!("shorten the history of {target}"), altered)?.is_some() {
+            self.keyspace_mut(target).options.insert("history_ms", HISTORIES_MS[0].to_string());
+            self.note_history(target);
+        }
+        Ok(())
     }
 
     /// Changes one option.

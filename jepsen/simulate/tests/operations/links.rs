@@ -6,7 +6,7 @@ use quorate_proto::v1::{self, link::Kind};
 use quorate_types::Reason;
 use tokio::time::{Instant, sleep};
 
-use crate::model::options_of;
+use crate::model::{Keyspace, options_of};
 use crate::run::{OrViolation, POLL_INTERVAL, Run, TIMEOUT, Target, Verdict};
 
 pub struct Link {
@@ -39,16 +39,25 @@ impl Run {
             && existing
                 .as_ref()
                 .is_none_or(|it| it.contents == source.contents && !it.is_restricted());
-        if !source.is_strong() && !is_mergeable {
+        // Nor does it know which of the loser's leased values are left.
+        let may_lose = |it: &Keyspace| !it.is_restricted() && !it.has_leases();
+        let winner = if source.is_strong() {
+            v1::LinkWinner::Unspecified
+        } else if is_mergeable {
+            v1::LinkWinner::Both
+        } else if self.mix.has_lifetimes && existing.iter().chain([&source]).all(may_lose) {
+            v1::LinkWinner::Remote
+        } else {
             return Ok(());
-        }
+        };
         self.set_partitioned(false);
         let request = v1::CreateLinkRequest {
             name: target.name.to_owned(),
             keyspace: target.name.to_owned(),
             endpoints: self.clusters[target.peer().cluster].wan_endpoints(),
             overwrite: source.is_strong() && existing.is_some(),
-            force: false,
+            winner: winner.into(),
+            ..v1::CreateLinkRequest::default()
         };
         let admin = self.admin(target);
         let created = admin.create_link(request).await;
@@ -56,6 +65,9 @@ impl Run {
             return Ok(());
         }
         self.record(if source.is_strong() { "copy" } else { "link" }, target.to_string());
+        if winner == v1::LinkWinner::Remote {
+            self.record("overrule", target.to_string());
+        }
         self.clusters[target.cluster].await_catalog().await?;
         let local = admin.keyspace(target.name).await.or_violation("describe the keyspace")?;
         let is_merged = existing.is_some() && !source.is_strong();

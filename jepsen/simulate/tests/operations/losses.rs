@@ -80,12 +80,17 @@ fn expect_rejection<T>(what: &str, result: Result<T, ClientError>, reason: Reaso
 
 async fn create_link(run: &Run, role: Role) -> Verdict {
     let runner = role.runner();
+    let winner = match role {
+        Role::Peer(_) => v1::LinkWinner::Both,
+        Role::Source | Role::Copy => v1::LinkWinner::Unspecified,
+    };
     let request = v1::CreateLinkRequest {
         name: NAME.to_owned(),
         keyspace: NAME.to_owned(),
         endpoints: run.clusters[runner.peer().cluster].wan_endpoints(),
         overwrite: role == Role::Source,
-        force: false,
+        winner: winner.into(),
+        ..v1::CreateLinkRequest::default()
     };
     run.admin(runner).create_link(request).await.or_violation("link")?;
     run.clusters[runner.cluster].await_catalog().await

@@ -7,7 +7,7 @@
 //!
 //! `run` draws the steps. `writes`, `keyspaces`, `links`, `backups` and `feeds` execute them, and `compare`
 //! checks the clusters against `model`. `cluster` is the simulated environment. `mix` weights the
-//! steps, and `scenarios` has fixed sequences.
+//! steps, and `scenarios` has fixed sequences. Runs about lifetimes add touches, `outages` and slow backups.
 //!
 //! `losses` recovers ranges while `readers`, backups and a link run concurrently. `rollbacks` restores nodes from snapshots.
 //!
@@ -25,6 +25,7 @@ mod links;
 mod losses;
 mod mix;
 mod model;
+mod outages;
 mod planted;
 mod readers;
 mod rollbacks;
@@ -39,7 +40,7 @@ use parking_lot::Mutex;
 use quorate_seeds::{number_from, run_seeds_in_parallel, seeds};
 use quorate_types::planted::Bugs;
 
-use crate::run::{Outcome, run_seed};
+use crate::run::{Outcome, run_lifetimes_seed, run_seed};
 
 /// Runs seeds, and returns how often each kind of step took effect.
 fn check_seeds(
@@ -71,6 +72,19 @@ fn clusters_match_the_model() {
     check_seeds(seeds(4), run_seed);
 }
 
+fn values_outlive_outages_and_slow_backups() {
+    check_seeds(seeds(1), run_lifetimes_seed);
+}
+
+#[test]
+#[ignore = "slow: 30 seeds"]
+fn values_outlive_every_kind_of_outage() {
+    let effects = check_seeds(1..31, run_lifetimes_seed);
+    for kind in ["conflict", "lease", "outage", "overrule", "revoke", "slow backup", "touch"] {
+        assert!(effects.contains_key(kind), "no `{kind}` took effect");
+    }
+}
+
 fn readers_learn_of_lost_writes() {
     check_seeds(seeds(3), losses::run_seed);
 }
@@ -91,4 +105,8 @@ fn seed_determines_the_run() {
     assert_eq!(run_seed(seed, Bugs::default()).log, run_seed(seed, Bugs::default()).log);
 }
 
-quorate_seeds::seeded_tests!(clusters_match_the_model, readers_learn_of_lost_writes);
+quorate_seeds::seeded_tests!(
+    clusters_match_the_model,
+    values_outlive_outages_and_slow_backups,
+    readers_learn_of_lost_writes
+);

@@ -24,6 +24,8 @@ pub enum Step {
     Partition,
     Wait,
     Compare,
+    Outage,
+    SlowBackup,
 }
 
 const WRITE_WEIGHT: usize = 50;
@@ -61,7 +63,20 @@ const AREAS: [&[(Step, usize)]; 3] = [
     ],
 ];
 
+/// The steps of runs about lifetimes. Each run has the first ones, and some of the others.
+const LIFETIME_STEPS: [(Step, usize); 3] =
+    [(Step::Write, 4), (Step::Outage, 4), (Step::SlowBackup, 1)];
+const OPTIONAL_LIFETIME_STEPS: [(Step, usize); 5] = [
+    (Step::Link, 3),
+    (Step::SlowBackup, 2),
+    (Step::Split, 1),
+    (Step::Crash, 1),
+    (Step::Recover, 1),
+];
+
 pub struct Mix {
+    /// Whether most values have a TTL or a lease, and are touched.
+    pub has_lifetimes: bool,
     /// Whether the run keeps to one area, one keyspace name and clusters of one node.
     pub is_narrow: bool,
     /// Each kind, repeated by its weight.
@@ -73,6 +88,19 @@ pub struct Mix {
 }
 
 impl Mix {
+    /// The mix of a run in which values expire during outages and backups that are longer than the history.
+    pub fn draw_lifetimes(rng: &mut SeededRng) -> Mix {
+        let optional = OPTIONAL_LIFETIME_STEPS.into_iter().filter(|_| rng.percent(50));
+        let steps = LIFETIME_STEPS.into_iter().chain(optional);
+        Mix {
+            has_lifetimes: true,
+            is_narrow: true,
+            steps: steps.flat_map(|(step, weight)| vec![step; weight]).collect(),
+            keys: KEYS.to_vec(),
+            interruption_percent: 10,
+        }
+    }
+
     pub fn draw(seed: u64, rng: &mut SeededRng) -> Mix {
         let mut below = |bound: usize| rng.below(bound as u64) as usize;
         let mut steps = vec![Step::Write; WRITE_WEIGHT];
@@ -89,6 +117,7 @@ impl Mix {
             steps = area.flat_map(|(step, weight)| vec![*step; *weight]).collect();
         }
         Mix {
+            has_lifetimes: false,
             is_narrow,
             steps,
             keys,

@@ -87,6 +87,18 @@ impl Keyspace {
             || !self.option("schemas").is_empty()
     }
 
+    pub fn has_leases(&self) -> bool {
+        self.contents.values().any(|cell| matches!(cell.expiry, Expiry::Lease { .. }))
+    }
+
+    /// Whether a key can be touched now, and certainly exists. The model has no key with both a lease and a TTL.
+    pub fn is_touchable(&self, key: &str, now: Timestamp) -> bool {
+        let cell = self.contents.get(&(key.to_owned(), String::new()));
+        self.option("mode") != "eventual"
+            && !self.is_typed()
+            && cell.is_some_and(|it| it.is_live(now) && !matches!(it.expiry, Expiry::Lease { .. }))
+    }
+
     /// Stops the test from revoking the keyspace's leases, which then expire.
     pub fn forget_lease_ids(&mut self) {
         for cell in self.contents.values_mut() {

@@ -4,14 +4,14 @@
 use quorate_seeds::{any_seed_finds, number_from};
 use quorate_types::planted::Bug;
 
-use crate::run::run_seed;
+use crate::run::{run_lifetimes_seed, run_seed};
 
 macro_rules! controls {
-    ($($name:ident: $bug:ident from $first:literal causes $symptom:literal,)*) => {$(
+    ($run:ident; $($name:ident: $bug:ident from $first:literal causes $symptom:literal,)*) => {$(
         #[test]
         #[ignore = "slow: runs seeds until one fails"]
         fn $name() {
-            let violation = |seed| run_seed(seed, Bug::$bug.into()).violation;
+            let violation = |seed| $run(seed, Bug::$bug.into()).violation;
             let find = |seed| violation(seed).filter(|it| it.contains($symptom));
             let first = number_from("QUORATE_SEED").unwrap_or($first);
             let count = number_from("QUORATE_SEEDS").unwrap_or(1_000);
@@ -21,6 +21,7 @@ macro_rules! controls {
 }
 
 controls! {
+    run_seed;
     shared_incarnations: SharedIncarnations from 0 causes "differs from its source",
     alter_breaks_restore: AlterBreaksRestore from 211 causes "failed to restore",
     restore_without_geography: RestoreWithoutGeography from 13 causes "has lease_reads_ms",
@@ -34,4 +35,11 @@ controls! {
     copy_ignores_expiries: CopyIgnoresExpiries from 24 causes " has lost ",
     copy_without_leases: CopyWithoutLeases from 2 causes "expiry: Lease",
     copy_applies_own_rules: CopyAppliesOwnRules from 6 causes "does not catch up",
+}
+
+controls! {
+    run_lifetimes_seed;
+    link_takes_expiry_for_delete: LinkTakesExpiryForDelete from 0 causes " has lost ",
+    link_keeps_no_history: LinkKeepsNoHistory from 0 causes "should not exist",
+    backup_keeps_no_history: BackupKeepsNoHistory from 0 causes "/restored has ",
 }

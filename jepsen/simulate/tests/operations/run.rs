@@ -133,6 +133,15 @@ pub fn run_seed(seed: u64, bugs: Bugs) -> Outcome {
     })
 }
 
+/// Like [`run_seed`], with [`Mix::draw_lifetimes`].
+pub fn run_lifetimes_seed(seed: u64, bugs: Bugs) -> Outcome {
+    run_steps(seed, async move |run| {
+        plant_in_thread(bugs);
+        run.mix = Mix::draw_lifetimes(&mut run.rng);
+        run.all_steps().await
+    })
+}
+
 /// Runs `steps` in a new simulation.
 pub fn run_steps(
     seed: u64,
@@ -193,7 +202,11 @@ impl Run {
         // Most combinations need no replication, and one node runs several times faster.
         let nodes = if !self.mix.is_narrow && self.one_in(8) { 3 } else { 1 };
         self.start_clusters(nodes).await?;
-        let steps = if self.mix.is_narrow { STEPS / 2 } else { STEPS };
+        let steps = match self.mix {
+            Mix { has_lifetimes: true, .. } => STEPS / 6,
+            Mix { is_narrow: true, .. } => STEPS / 2,
+            Mix { .. } => STEPS,
+        };
         for _ in 0..steps {
             let done = timeout(STEP_TIMEOUT, Box::pin(self.step())).await;
             done.or_violation("finish the step")??;
@@ -253,6 +266,8 @@ impl Run {
                 Ok(())
             }
             Step::Compare => self.compare(target).await,
+            Step::Outage => self.outage(target).await,
+            Step::SlowBackup => self.slow_backup(target).await,
         }
     }
 

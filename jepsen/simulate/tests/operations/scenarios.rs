@@ -7,10 +7,11 @@ use futures::future::try_join_all;
 use quorate_client::{Entry, ScanOptions, WriteOptions};
 use quorate_proto::v1;
 use quorate_types::Reason;
+use quorate_types::planted::{Bug, plant_in_thread};
 use tokio::time::sleep;
 
 use crate::run::{POLL_INTERVAL, Run, Target, Verdict, run_steps};
-use crate::writes::{KEYS, all_replicas};
+use crate::writes::{KEYS, LONG_TTL, SHORT_TTL, all_replicas};
 
 const EAST: Target = Target { cluster: 0, name: "carts" };
 const WEST: Target = Target { cluster: 1, ..EAST };
@@ -83,6 +84,97 @@ fn new_link_replaces_the_leased_copies_of_the_old_one() {
         run.client(WEST).delete("west").await.unwrap();
         run.link(EAST).await?;
         expect_keys(run, "east plain", "east plain").await;
+        Ok(())
+    });
+}
+
+#[test]
+fn new_link_needs_a_winner_and_new_endpoints_need_no_new_link() {
+    scenario(1, async |run| {
+        link_with_leases(run).await?;
+        let (east, west, admin) = (run.client(EAST), run.client(WEST), run.admin(WEST));
+        let [to_east, to_west] = [EAST, WEST].map(|it| run.clusters[it.cluster].wan_endpoints());
+        let alter = |endpoints| v1::AlterLinkRequest { name: WEST.name.to_owned(), endpoints };
+        let refused = admin.alter_link(alter(to_west)).await.unwrap_err();
+        assert!(refused.to_string().contains("not the linked keyspace"), "{refused}");
+        east.put("deleted", "v").await.unwrap();
+        let moved = [to_east.clone(), to_east.clone()].concat();
+        admin.alter_link(alter(moved.clone())).await.unwrap();
+        assert_eq!(admin.list_links().await.unwrap()[0].link.as_ref().unwrap().endpoints, moved);
+        expect_keys(run, "deleted east plain west", "deleted east plain west").await;
+
+        run.end_link(EAST.name, false).await?;
+        east.delete("deleted").await.unwrap();
+        east.put("plain", "new").await.unwrap();
+        west.put("lost", "v").await.unwrap();
+        let create = |winner: v1::LinkWinner| v1::CreateLinkRequest {
+            name: WEST.name.to_owned(),
+            keyspace: WEST.name.to_owned(),
+            endpoints: to_east.clone(),
+            winner: winner.into(),
+            ..v1::CreateLinkRequest::default()
+        };
+        let refused = admin.create_link(create(v1::LinkWinner::Unspecified)).await.unwrap_err();
+        assert!(refused.to_string().contains("--winner"), "{refused}");
+        admin.create_link(create(v1::LinkWinner::Remote)).await.unwrap();
+        west.put("later", "v").await.unwrap();
+        expect_keys(run, "east later plain west", "east later plain west").await;
+        let got = west.get("plain").await.unwrap();
+        assert_eq!((got.entry.unwrap().value, got.siblings.len()), ("new".into(), 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn merge_cannot_drop_a_lease_of_the_other_cluster() {
+    scenario(1, async |run| {
+        link_with_leases(run).await?;
+        let west = run.client(WEST);
+        let merge = async |key: &'static str| {
+            let read = west.read_for_merge(key, WriteOptions::default()).await.unwrap();
+            read.put("merged").await.map(drop)
+        };
+        merge("west").await.unwrap();
+        let kept = west.put_keeping_ttl("east", "kept", WriteOptions::default()).await;
+        for refused in [merge("east").await.unwrap_err(), kept.unwrap_err()] {
+            assert!(refused.to_string().contains("lease is in a linked cluster"), "{refused}");
+        }
+        west.put_keeping_ttl("plain", "kept", WriteOptions::default()).await.unwrap();
+        Ok(())
+    });
+}
+
+/// As after an outage beyond the limit.
+#[test]
+fn touched_key_outlives_an_outage_without_history() {
+    scenario(1, async |run| {
+        plant_in_thread(Bug::LinkKeepsNoHistory.into());
+        run.shorten_history(EAST).await?;
+        run.link(WEST).await?;
+        let options = WriteOptions { ttl: Some(SHORT_TTL), ..WriteOptions::default() };
+        run.client(EAST).put_with("touched", "v", options).await.unwrap();
+        sleep(SHORT_TTL / 2).await;
+        assert_eq!(keys(run, WEST).await, "touched");
+        run.set_partitioned(true);
+        assert!(run.client(EAST).touch("touched", LONG_TTL).await.unwrap().found);
+        expect_keys(run, "touched", "").await;
+        run.set_partitioned(false);
+        expect_keys(run, "touched", "touched").await;
+        Ok(())
+    });
+}
+
+#[test]
+fn promotion_waits_for_a_source_that_responds() {
+    const SOURCE: Target = Target { name: "orders", ..EAST };
+    scenario(1, async |run| {
+        run.create_with(SOURCE, "strong", "siblings", "hash(2)").await?;
+        run.link(SOURCE.peer()).await?;
+        run.compare(SOURCE).await?;
+        sleep(SETTLE_TIME).await;
+        run.client(SOURCE).put("last", "v").await.unwrap();
+        run.end_link(SOURCE.name, false).await?;
+        assert_eq!(keys(run, SOURCE.peer()).await, "last");
         Ok(())
     });
 }

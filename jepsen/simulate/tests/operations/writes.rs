@@ -15,7 +15,7 @@ pub const LEASE_TTL: Duration = Duration::from_secs(10);
 pub const SHORT_TTL: Duration = Duration::from_secs(6);
 /// Keys outside a lease's range are deleted within this time after a revocation.
 const REVOCATION_DELAY: Duration = Duration::from_secs(2);
-const LONG_TTL: Duration = Duration::from_secs(3_600);
+pub const LONG_TTL: Duration = Duration::from_secs(3_600);
 
 /// Options for a read that sees every write of this test to an eventual store.
 pub fn all_replicas() -> ReadOptions {
@@ -51,7 +51,43 @@ impl Run {
         Ok(())
     }
 
+    /// Writes some of the keys that can be written without a conflict, and causes no faults.
+    pub async fn write_some_keys(&mut self, target: Target) -> Verdict {
+        let target = if self.is_copy(target) { target.peer() } else { target };
+        for key in self.mix.keys.clone() {
+            if !self.one_in(3) && self.claim_key(target, key) {
+                self.write_key(target, key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn touch(&mut self, target: Target, key: &'static str) -> Verdict {
+        let ttl = self.pick(&[SHORT_TTL, LONG_TTL, LONG_TTL]);
+        let fence = !self.model[&target].is_strong();
+        let options = WriteOptions { ttl: Some(ttl), fence, ..WriteOptions::default() };
+        let write =
+            Write { target, client: self.client(target), key, options, started: self.now() };
+        let touched = write.client.touch_with(key, write.options.clone()).await;
+        let Some(touched) = self.unless_restricted(&write, touched)? else { return Ok(()) };
+        if !touched.found {
+            return Err(format!("{target} has lost {key} before its touch"));
+        }
+        let expiry = self.expiry(&write);
+        self.record("touch", format!("{target} {key} ttl {ttl:?}"));
+        self.apply(target, |contents| {
+            contents.entry((key.to_owned(), String::new())).and_modify(|it| it.expiry = expiry);
+        });
+        Ok(())
+    }
+
     async fn write_key(&mut self, target: Target, key: &'static str) -> Verdict {
+        if self.mix.has_lifetimes
+            && self.model[&target].is_touchable(key, self.now())
+            && self.one_in(2)
+        {
+            return self.touch(target, key).await;
+        }
         let keyspace = self.model[&target].clone();
         let cell = keyspace.contents.get(&(key.to_owned(), String::new()));
         // An increment's result depends on whether the counter has expired, so wait until that is certain.
@@ -120,7 +156,7 @@ impl Run {
             value = cell.value;
         }
         let (mut effect, mut lease, mut deletes) = ("put", None, None);
-        match self.below(10) {
+        match self.below(if self.mix.has_lifetimes { 6 } else { 10 }) {
             0 | 1 => write.options.ttl = Some(SHORT_TTL),
             2 => write.options.ttl = Some(LONG_TTL),
             3 | 4 if write.options.ladder.is_none() => {
@@ -264,7 +300,7 @@ impl Run {
         }
     }
 
-    fn remove_key(&mut self, target: Target, key: &str) {
+    pub fn remove_key(&mut self, target: Target, key: &str) {
         self.apply(target, |contents| contents.retain(|(other, _), _| other != key));
     }
 
