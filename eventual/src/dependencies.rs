@@ -282,6 +282,12 @@ pub trait Placements: Send + Sync {
         Vec::new()
     }
 
+    /// The time since which a link may have yet to deliver the writes of another cluster; `None`: the range waits for
+    /// no link.
+    fn awaited_by_link(&self, _range: RangeId) -> Option<Timestamp> {
+        None
+    }
+
     /// Whether this node has persisted a catalog of this epoch or a later one.
     fn has_saved(&self, _epoch: u64) -> bool {
         false

@@ -3,7 +3,7 @@
 //!
 //! If no node holds a hint, and a primary then repairs with all others, it has every write that was acknowledged before it
 //! asked. That time is its *horizon*. In a `mixed` range the leader absorbs those writes and commits the horizon. In an
-//! `eventual` range each primary removes expired values only up to its own.
+//! `eventual` range each primary removes expired values only up to its own. A link holds the horizon back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +63,9 @@ impl DotCloser {
     ) -> Result<(), EventualError> {
         let mut horizon = self.host.peers.expiry_clock();
         horizon.now = horizon.now.saturating_sub(CLOCK_OFFSET_MAX);
+        if let Some(awaited) = self.host.placements.awaited_by_link(replica.range) {
+            horizon.now = horizon.now.min(awaited);
+        }
         let is_due = if replica.has_log() {
             let oldest = self.host.committed_state.oldest_tombstone(replica.range);
             oldest.is_some_and(|it| it < horizon.now) && self.is_responsible(replica, placement)

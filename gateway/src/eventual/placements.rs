@@ -10,7 +10,7 @@ use quorate_eventual::quorum::Holders;
 use quorate_eventual::{Merge, Placements, QuorumChange, RangePlacement};
 use quorate_raft::RaftNode;
 use quorate_types::causal::Dots;
-use quorate_types::{Mode, NodeId, RangeId, Ring};
+use quorate_types::{Mode, NodeId, RangeId, Ring, Timestamp};
 use tracing_mutex::parkinglot::RwLock;
 
 /// The placements derived from one catalog, cached.
@@ -61,6 +61,12 @@ impl Placements for CatalogPlacements {
 
     fn any(&self) -> Option<Arc<RangePlacement>> {
         self.with_cache(|cache| cache.serving.values().next().cloned())
+    }
+
+    fn awaited_by_link(&self, range: RangeId) -> Option<Timestamp> {
+        let catalog = self.raft.catalog();
+        let (keyspace, _) = catalog.range(range)?;
+        Some(catalog.link_retention(keyspace, self.raft.expiry_clock())?.from)
     }
 
     fn was_dropped(&self, range: RangeId) -> bool {

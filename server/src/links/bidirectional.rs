@@ -19,7 +19,7 @@ use quorate_proto::v1::link_step_response::{self, Written};
 use quorate_proto::v1::{self, linked_key};
 use quorate_types::causal::{Actor, KeyState};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Timestamp, decode_key, encode_key, key_at, position_of};
+use quorate_types::{ConflictPolicy, Timestamp, decode_key, encode_key, key_at, position_of};
 use tokio::time::Instant;
 
 use super::actors::next_dot;
@@ -236,6 +236,12 @@ impl Replicator<'_> {
         for item in &mut batch {
             item.plan = item.key.plan(&pairs_of(&item.row));
         }
+        let has_tombstones = self.keyspace.options.conflict == ConflictPolicy::LastWriteWins;
+        if let Some(loser) = self.loser.as_ref().filter(|_| has_tombstones) {
+            for item in &mut batch {
+                loser.replace_tombstones(item.key.states, &mut item.plan);
+            }
+        }
         let _sealing_keys = self.seal_plain_secrets(&mut batch).await;
         if local_data.iter().chain(&remote_data).any(ReadKey::has_expiry) {
             self.evidence.record_expiry();
@@ -258,7 +264,11 @@ impl Replicator<'_> {
                 self.record_skipped(item.position, &refused.refused);
                 continue;
             }
-            self.pending.extend(item.plan.is_partial.then(|| item.position.clone()));
+            // If a tombstone hides a copy, the next round removes the original.
+            let may_be_hidden =
+                has_tombstones && item.plan.changes.iter().any(|it| !it.adds.is_empty());
+            self.pending
+                .extend((item.plan.is_partial || may_be_hidden).then(|| item.position.clone()));
             let row = row_of(item.position, &item.key, &item.plan.pairs);
             if row != item.row && !(row.pairs.is_empty() && item.row.pairs.is_empty()) {
                 rows.push(row);

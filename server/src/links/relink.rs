@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::LinkError;
 use super::admin::await_remote_cluster;
 use super::origins::{first_rows, may_share_amounts};
+use super::pairs::Plan;
 use super::side::{Descriptions, Side, Sides, describe};
 
 /// The keyspace that gives way to the other.
@@ -48,6 +49,15 @@ impl Loser {
         own.expiry != copies[1 - self.side].1.expiry
             && own.amendments.touched < self.before
             && self.gives_up(self.side, dot, own)
+    }
+
+    /// Makes the values that the loser gets replace its tombstones, which a link sees only as dots of the context.
+    pub(super) fn replace_tombstones(&self, states: [&KeyState; 2], plan: &mut Plan) {
+        let (state, change) = (states[self.side], &mut plan.changes[self.side]);
+        if !change.adds.is_empty() {
+            let live: Dots = state.live().map(|(dot, _)| *dot).collect();
+            change.replaces.union(&state.context().without(&live));
+        }
     }
 
     /// Whether `side` gets back a part of a typed key that it has replaced. It does not if a newer amount may

@@ -144,6 +144,51 @@ fn merge_cannot_drop_a_lease_of_the_other_cluster() {
     });
 }
 
+#[test]
+fn last_write_wins_across_an_outage_unless_a_new_link_has_a_winner() {
+    for mode in ["mixed", "eventual"] {
+        scenario(1, async move |run| {
+            let target = Target { name: "orders", ..EAST };
+            run.create_with(target, mode, "last_write_wins", "ordered").await?;
+            run.link(target.peer()).await?;
+            run.compare(target).await?;
+            let (east, west) = (run.client(target), run.client(target.peer()));
+            let found = async |key: &'static str| {
+                let both = try_join_all([&east, &west].map(|it| it.get_with(key, all_replicas())));
+                Vec::from_iter(both.await.unwrap().iter().map(|got| got.entry.is_some()))
+            };
+            run.set_partitioned(true);
+            east.put("deleted", "v").await.unwrap();
+            west.delete("put").await.unwrap();
+            sleep(POLL_INTERVAL).await;
+            west.delete("deleted").await.unwrap();
+            east.put("put", "v").await.unwrap();
+            sleep(SETTLE_TIME).await;
+            run.set_partitioned(false);
+            sleep(SETTLE_TIME).await;
+            assert_eq!(
+                [found("deleted").await, found("put").await],
+                [[false; 2], [true; 2]],
+                "{mode}"
+            );
+
+            run.end_link(target.name, false).await?;
+            west.delete("put").await.unwrap();
+            let request = v1::CreateLinkRequest {
+                name: target.name.to_owned(),
+                keyspace: target.name.to_owned(),
+                endpoints: run.clusters[target.cluster].wan_endpoints(),
+                winner: v1::LinkWinner::Remote.into(),
+                ..v1::CreateLinkRequest::default()
+            };
+            west.admin().create_link(request).await.unwrap();
+            sleep(SETTLE_TIME).await;
+            assert_eq!(found("put").await, [true; 2], "{mode}");
+            Ok(())
+        });
+    }
+}
+
 /// As after an outage beyond the limit.
 #[test]
 fn touched_key_outlives_an_outage_without_history() {
