@@ -18,6 +18,7 @@ mod background;
 mod cache_scan;
 pub mod catalog_changes;
 mod causality;
+mod documents;
 mod eventual;
 mod expiry;
 mod gateway;

@@ -173,7 +173,12 @@ impl Secrets {
             .try_for_each(|entry| self.open_entry(entry, Code::FailedPrecondition))
     }
 
-    fn open_entry(&self, entry: &mut v1::KeyValue, missing_code: Code) -> Result<(), GatewayError> {
+    /// Decrypts one entry. A missing key is an error with `missing_code`.
+    pub(crate) fn open_entry(
+        &self,
+        entry: &mut v1::KeyValue,
+        missing_code: Code,
+    ) -> Result<(), GatewayError> {
         // Every entry that a client receives passes through here.
         entry.expires_at = wall_expiry(&self.node, entry);
         if is_sealed(&entry.value) {

@@ -115,6 +115,20 @@ pub fn start(mode: Mode) {
     reset_steps();
 }
 
+/// Runs `work` on a new thread with [`STACK_BYTES`] of stack, and waits for it.
+///
+/// # Errors
+///
+/// Why the thread failed to start or to finish.
+pub fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
+    std::thread::scope(|scope| {
+        let builder = std::thread::Builder::new().name("schema-check".to_owned());
+        let thread = builder.stack_size(STACK_BYTES).spawn_scoped(scope, work);
+        let thread = thread.map_err(|error| error.to_string())?;
+        thread.join().map_err(|_| "the validator panicked".to_owned())
+    })
+}
+
 /// Restores the initial number of steps.
 pub(crate) fn reset_steps() {
     BUDGET.with(|budget| {

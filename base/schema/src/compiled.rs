@@ -17,6 +17,7 @@ use crate::budget::{self, Exceeded};
 use crate::instance::{Instance, Metered, Surcharges, memory_bytes};
 use crate::pattern::{Pattern, is_regex};
 use crate::structure::{self, Structure};
+use crate::tree;
 
 /// Maximum estimated memory of a compiled schema, without its patterns.
 const COMPILED_MAX_BYTES: usize = 48 << 20;
@@ -36,6 +37,8 @@ pub struct Compiled {
     validator: Validator<Metered>,
     surcharges: Surcharges,
     is_quick: bool,
+    /// The declared properties whose names look like paths.
+    pub(crate) names_with_slashes: BTreeSet<String>,
     /// Its estimated memory.
     pub size_bytes: usize,
 }
@@ -62,7 +65,10 @@ impl Compiled {
             });
         let describe = |error| describe_invalid(&error, &schema);
         trial.build(&with_probes(&schema, &structure)).map_err(describe)?;
+        let mut names_with_slashes = BTreeSet::new();
+        tree::names_with_slashes(&schema, &mut names_with_slashes);
         Ok(Compiled {
+            names_with_slashes,
             validator: options.build(&schema).map_err(describe)?,
             surcharges: structure.surcharges,
             is_quick: structure.is_quick,
@@ -90,8 +96,18 @@ impl Compiled {
         (!self.is_valid(&value)).then(|| self.describe_errors(&value))
     }
 
-    fn is_valid(&self, value: &Value) -> bool {
+    pub(crate) fn is_valid(&self, value: &Value) -> bool {
         self.validator.is_valid(Instance::root(value, &self.surcharges))
+    }
+
+    /// Converts each error of a value.
+    pub(crate) fn map_errors<T>(
+        &self,
+        value: &Value,
+        convert: impl Fn(&ValidationError<'_>) -> T,
+    ) -> Vec<T> {
+        let errors = self.validator.iter_errors(Instance::root(value, &self.surcharges));
+        errors.map(|error| convert(&error)).collect()
     }
 
     /// Takes the other reading wherever the usual one has an error, except for scalars that are
@@ -118,8 +134,7 @@ impl Compiled {
     /// Returns the JSON Pointers of all errors. Each ends with a slash, so that the paths within a part
     /// directly follow the part's own.
     fn error_paths(&self, value: &Value) -> BTreeSet<String> {
-        let errors = self.validator.iter_errors(Instance::root(value, &self.surcharges));
-        errors.map(|error| format!("{}/", error.instance_path())).collect()
+        self.map_errors(value, |error| format!("{}/", error.instance_path())).into_iter().collect()
     }
 
     /// Describes the first errors of an invalid value. Collecting errors can take exponentially more

@@ -11,6 +11,15 @@ pub const CONFIG_FOLDERS: &str = ".quorate/config/prefix/";
 /// The entry of an error's metadata that names a keyspace whose restore is in progress.
 pub const RESTORING_METADATA: &str = "restoring";
 
+/// Precedes the prefix in the name of a document schema, which is an entry of a keyspace's `schemas` option.
+pub const DOCUMENT_SCHEMA_PREFIX: &str = ".quorate/document/";
+
+/// The entry of an error's metadata that names the key or directory that violates a document schema.
+pub const VIOLATING_KEY_METADATA: &str = "key";
+
+/// Ends the name of the directory of a single key's steps. No escaped prefix can end like this.
+const KEY_DIR_END: &str = "%/";
+
 /// A prefix's configuration history may be this many times as large as the prefix's quota.
 const HISTORY_QUOTA_FACTOR: u64 = 16;
 /// Keys and bytes that a history may use in addition, so that a small quota leaves space for step records.
@@ -42,6 +51,23 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
+/// Decodes percent-escaped text. Returns `None` if it is malformed.
+pub fn unescape(text: &str) -> Option<Bytes> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
+        if *first != b'%' {
+            bytes.push(*first);
+            continue;
+        }
+        let digits = std::str::from_utf8(rest.get(..2)?).ok()?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        rest = &rest[2..];
+    }
+    Some(Bytes::from(bytes))
+}
+
 /// The directory of a prefix's steps, rollouts and instances. `stem` is the prefix without its last `/`.
 pub fn config_dir(stem: &[u8]) -> String {
     match stem {
@@ -49,6 +75,30 @@ pub fn config_dir(stem: &[u8]) -> String {
         [] => format!("{CONFIG_FOLDERS}%/"),
         _ => format!("{CONFIG_FOLDERS}{}/", escape(stem)),
     }
+}
+
+/// The directory of the steps of a single key, such as a flag. It is among the [`config_folders`] of each prefix
+/// of the key.
+pub fn key_dir(key: &[u8]) -> String {
+    format!("{CONFIG_FOLDERS}{}{KEY_DIR_END}", escape(key))
+}
+
+/// The key in whose [`key_dir`] `stored` is, if any.
+pub fn owner_of_key_dir(stored: &[u8]) -> Option<Bytes> {
+    let path = stored.strip_prefix(CONFIG_FOLDERS.as_bytes())?;
+    let dir = path.split_inclusive(|byte| *byte == b'/').next()?;
+    let escaped = std::str::from_utf8(dir).ok()?.strip_suffix(KEY_DIR_END)?;
+    unescape(escaped).filter(|key| !key.is_empty() && escape(key) == escaped)
+}
+
+/// The key that every write under a document schema compares and writes.
+pub fn document_version_key(prefix: &str) -> String {
+    format!(".quorate/config/document/{prefix}")
+}
+
+/// Whether a value schema applies to a key: one with its prefix, or the key that the prefix names as a directory.
+pub fn has_value_schema(prefix: &str, key: &[u8]) -> bool {
+    key.starts_with(prefix.as_bytes()) || prefix.as_bytes().strip_suffix(b"/") == Some(key)
 }
 
 /// Whether a running instance writes this key, and writes it again if it is lost.
@@ -123,5 +173,18 @@ mod tests {
         check("app//", &["app%2F%2F"]);
         check("", &[]);
         check(".quorate/config/", &[]);
+    }
+
+    #[test]
+    fn the_directory_of_a_key_is_that_of_no_prefix() {
+        let head = format!("{}head", key_dir(b"flags/a"));
+        assert_eq!(owner_of_key_dir(head.as_bytes()), Some("flags/a".into()));
+        let is_covered = |prefix: &[u8]| {
+            config_folders(prefix).iter().any(|dir| head.as_bytes().starts_with(dir))
+        };
+        assert!(is_covered(b"flags/") && !is_covered(b"flags/a/"));
+        for stem in ["", "flags/a", "flags/a%"] {
+            assert_eq!(owner_of_key_dir(config_dir(stem.as_bytes()).as_bytes()), None, "{stem}");
+        }
     }
 }

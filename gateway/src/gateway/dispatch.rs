@@ -123,6 +123,12 @@ impl Gateway {
             self.shared.router.learn_keyspace_until(name, context.deadline).await;
         }
         self.check_writable(request, &context)?;
+        let documents = &self.shared.documents;
+        let checked = if context.forwarded.is_none() && documents.needs_check(request) {
+            documents.check(request, context).await?
+        } else {
+            None
+        };
         let _sealing_key =
             if context.forwarded.is_none() && self.shared.secrets.needs_sealing(request)? {
                 self.shared.secrets.seal_request(request, context).await?
@@ -132,7 +138,10 @@ impl Gateway {
         // A forwarded request brings its own digest.
         let digest = if context.forwarded.is_none() { digest_of(request) } else { context.digest };
         let context = Context { digest, ..context };
-        self.shared.operations.execute_with_known_ranges(request, context).await
+        match checked {
+            Some(checked) => documents.execute(request, checked, context).await,
+            None => self.shared.operations.execute_with_known_ranges(request, context).await,
+        }
     }
 
     /// Adds the serving node's region, and its distance from this node, to the receipt.

@@ -24,6 +24,7 @@ use crate::access::Authorizer;
 use crate::background::eviction::Evictor;
 use crate::background::indexes::IndexBuilder;
 use crate::causality::Causality;
+use crate::documents::Documents;
 use crate::eventual::EventualPath;
 use crate::expiry::wall_expiry;
 use crate::health::NodeHealth;
@@ -80,6 +81,7 @@ struct Shared {
     eventual: Arc<EventualPath>,
     operations: Arc<Operations>,
     secrets: Arc<Secrets>,
+    documents: Documents,
     authorizer: Arc<Authorizer>,
     index_builder: Arc<IndexBuilder>,
     watches: Arc<Watches>,

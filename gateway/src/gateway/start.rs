@@ -14,6 +14,7 @@ use crate::background::{
 };
 use crate::cache_scan::CacheScanner;
 use crate::causality::Causality;
+use crate::documents::Documents;
 use crate::eventual::EventualPath;
 use crate::gateway::{Gateway, GatewayOptions};
 use crate::health::NodeHealth;
@@ -136,6 +137,8 @@ impl Gateway {
             queries: queries.clone(),
         });
         let secrets = Arc::new(Secrets::new(node.clone(), schemas.clone(), keyring.clone()));
+        let documents =
+            Documents::new(node.clone(), schemas.clone(), secrets.clone(), operations.clone());
         let authorizer = Arc::new(Authorizer::new(node.clone()));
         let index_builder =
             Arc::new(IndexBuilder::new(node.clone(), strong.clone(), operations.clone()));
@@ -170,6 +173,7 @@ impl Gateway {
             eventual,
             operations,
             secrets,
+            documents,
             authorizer,
             index_builder,
             watches,

@@ -12,6 +12,7 @@ mod history;
 mod linked_lease;
 mod put;
 mod query;
+mod rehearsal;
 mod retries;
 mod scan;
 mod touch;

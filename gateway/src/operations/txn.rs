@@ -4,6 +4,7 @@ use quorate_proto::v1;
 use quorate_types::{Operation, boxed_future};
 
 use crate::operations::Operations;
+use crate::operations::rehearsal::is_rehearsal;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
@@ -38,6 +39,9 @@ impl Operations {
                 checker.operations("otherwise", &request.otherwise)
             })
             .await?;
+        if is_rehearsal(&request) {
+            self.rehearse_quotas(keyspace, &request, context).await?;
+        }
         let consistency = request.consistency.as_ref();
         let context = write_context(keyspace, Operation::Transaction, consistency, context)?;
         self.transactions.run(keyspace, &request, context).await

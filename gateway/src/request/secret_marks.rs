@@ -5,7 +5,7 @@
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_proto::internal::Catalog;
-use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
+use quorate_types::config_keys::{CONFIG_FOLDERS, DOCUMENT_SCHEMA_PREFIX, escape};
 use quorate_types::{Api, KeyspaceOptions, Mode, RESERVED_PREFIX, prefix_end};
 
 /// Precedes the marked prefix in the name of a mark.
@@ -18,7 +18,7 @@ pub fn is_mark(name: &str) -> bool {
 
 /// The key prefix that an entry of the `schemas` option applies to.
 pub fn affected_prefix(name: &str) -> &str {
-    name.strip_prefix(MARK_PREFIX).unwrap_or(name)
+    name.strip_prefix(MARK_PREFIX).or(name.strip_prefix(DOCUMENT_SCHEMA_PREFIX)).unwrap_or(name)
 }
 
 /// The prefixes that are marked secret.

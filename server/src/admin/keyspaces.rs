@@ -12,13 +12,16 @@ use quorate_cluster::etcd_alarms::without_alarms;
 use quorate_cluster::etcd_settings::{compacts_automatically, set_compaction};
 use quorate_cluster::indexes::IndexView;
 use quorate_cluster::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
+use quorate_cluster::version::require_upgrade;
 use quorate_gateway::access::Principal;
 use quorate_gateway::catalog_changes::{
     await_all_nodes, default_options, options_error, splitting,
 };
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::{any_keyspace, check_catalog_loaded, check_open};
+use quorate_gateway::request::schema::documents::document_schemas;
 use quorate_gateway::request::secret_marks::{affected_prefix, check_secrets, marks};
+use quorate_proto::internal::Catalog;
 use quorate_proto::options::{from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_types::{Api, KeyspaceOptions, validate_keyspace_name};
@@ -31,6 +34,11 @@ use crate::links::check_marks_of_copy;
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The polling interval during that wait.
 const LEADERS_WAIT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Refuses a document schema while a node may run a release that does not enforce it.
+fn check_version(base: &Catalog, options: &KeyspaceOptions) -> Result<(), CatalogError> {
+    document_schemas(options).try_for_each(|_| require_upgrade(base, "document schemas"))
+}
 
 impl Admin<'_> {
     /// Creates a keyspace, and waits briefly for its ranges on this node to elect leaders.
@@ -61,6 +69,7 @@ impl Admin<'_> {
         };
         let catalog = self
             .change_catalog(deadline, name, |base| {
+                check_version(base, &options)?;
                 let mut next = with_keyspace_created(base, name, &options, settings)?;
                 // Clients send the default history if their user chose none.
                 let compacts = options.api == Api::Etcd
@@ -113,6 +122,7 @@ impl Admin<'_> {
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
                 let current = view.keyspace(name).ok_or_else(missing)?;
                 let options = from_wire(&wire, current.options.clone())?;
+                check_version(base, &options)?;
                 let mut next = with_keyspace_altered(base, name, &options, settings)?;
                 if let Some(compacts) = compacts {
                     set_compaction(&mut next, current.id.0, compacts);

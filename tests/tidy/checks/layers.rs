@@ -55,6 +55,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "query",
             "operations",
             "secrets",
+            "documents",
             "access",
             "background",
             "watch",

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use quorate_types::config_keys::config_folders;
+use quorate_types::config_keys::{config_folders, owner_of_key_dir};
 use quorate_types::{Author, Timestamp};
 use thiserror::Error;
 
@@ -154,6 +154,14 @@ impl ParsedGrant {
     }
 }
 
+/// The single key, such as a flag, to whose steps all of `keys` belong. A permission on it applies to them.
+fn owner_of_steps(keys: &Keys) -> Option<Keys> {
+    match keys {
+        Keys::One(start) | Keys::Prefix(start) => owner_of_key_dir(start).map(Keys::One),
+        Keys::Interval(..) => None,
+    }
+}
+
 /// A user and the combined grants of their roles.
 #[derive(Clone, Debug)]
 pub struct User {
@@ -209,7 +217,10 @@ impl User {
             Requirement::User => return Ok(()),
             Requirement::Keys(keyspace, keys, permission) => {
                 let granted = self.grants_in(keyspace, *permission);
-                if keys.is_covered_by(granted.map(|granted| &granted.keys)) {
+                let granted = granted.map(|granted| &granted.keys);
+                if keys.is_covered_by(granted.clone())
+                    || owner_of_steps(keys).is_some_and(|key| key.is_covered_by(granted))
+                {
                     return Ok(());
                 }
                 let resource = format!("{keys} in keyspace `{keyspace}`");

@@ -4,6 +4,7 @@
 //! The work of a check is bounded. It first runs on the caller's thread with a small budget. If that is not
 //! enough, it runs again on a thread of its own.
 
+pub mod documents;
 #[cfg(test)]
 mod tests;
 
@@ -12,7 +13,8 @@ use std::sync::Arc;
 
 use quorate_proto::v1;
 use quorate_schema::budget::{self, Exceeded, Mode};
-use quorate_schema::{Compiled, parse_value};
+use quorate_schema::{Compiled, DocumentSchema, parse_value};
+use quorate_types::config_keys::{DOCUMENT_SCHEMA_PREFIX, has_value_schema};
 use quorate_types::memory::{Budget, MemoryLimit};
 use quorate_types::{Api, KeyspaceOptions, RESERVED_PREFIX, Reason};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -79,12 +81,17 @@ impl Schemas {
         previous: Option<&KeyspaceOptions>,
         deadline: Instant,
     ) -> Result<(), GatewayError> {
-        for (prefix, text) in &options.schemas {
-            if previous.is_some_and(|previous| previous.schemas.get(prefix) == Some(text)) {
+        documents::check_options(options)?;
+        for (name, text) in &options.schemas {
+            if previous.is_some_and(|previous| previous.schemas.get(name) == Some(text)) {
                 continue;
             }
+            let (prefix, text) = match name.strip_prefix(DOCUMENT_SCHEMA_PREFIX) {
+                Some(prefix) => (prefix, DocumentSchema::decode(text).map(|it| it.schema)),
+                None => (name.as_str(), Ok(text.clone())),
+            };
             let compile = |_: &mut Checker<'_>| {
-                let compiled = budget::attempt(|| self.compile(text));
+                let compiled = budget::attempt(|| self.compile(text.as_ref()?));
                 let compiled = compiled.unwrap_or_else(|exceeded| Err(compile_failure(exceeded)));
                 compiled.map(drop).map_err(|problem| {
                     GatewayError::field(
@@ -164,20 +171,13 @@ fn compile_failure(exceeded: Exceeded) -> String {
     format!("failed to compile it: {exceeded}")
 }
 
-/// Runs `work` on a new thread with [`budget::STACK_BYTES`] of stack, and waits for it.
 fn on_large_stack(
     work: impl FnOnce() -> Result<(), GatewayError> + Send,
 ) -> Result<(), GatewayError> {
-    std::thread::scope(|scope| {
-        let builder = std::thread::Builder::new().name("schema-check".to_owned());
-        let thread = builder.stack_size(budget::STACK_BYTES).spawn_scoped(scope, work);
-        let failed = |problem: String| GatewayError::Internal {
-            what: format!("failed to check a schema: {problem}"),
-            effect: quorate_types::Effect::None,
-        };
-        let thread = thread.map_err(|error| failed(error.to_string()))?;
-        thread.join().map_err(|_| failed("the validator panicked".to_owned()))?
-    })
+    budget::on_large_stack(work).map_err(|problem| GatewayError::Internal {
+        what: format!("failed to check a schema: {problem}"),
+        effect: quorate_types::Effect::None,
+    })?
 }
 
 /// Checks values against the schemas of one keyspace, within one request's budget.
@@ -206,7 +206,7 @@ impl Checker<'_> {
             return Ok(());
         }
         let schemas = self.options.schemas.iter();
-        let schemas = schemas.filter(|(prefix, _)| key.starts_with(prefix.as_bytes()));
+        let schemas = schemas.filter(|(prefix, _)| has_value_schema(prefix, key));
         let mut parsed = None;
         for (prefix, text) in schemas {
             let checked = budget::attempt(|| {

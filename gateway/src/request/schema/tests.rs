@@ -49,7 +49,8 @@ fn values_are_checked_against_all_schemas_of_their_key() {
     check(&options, "app/short/a", two, Err("`app/short/`"));
     check(&options, "ports/web", "80", Ok(()));
     check(&options, "ports/web", "eighty", Err("is not of type \"integer\""));
-    check(&options, "other", "anything", Ok(()));
+    check(&options, "ports", "eighty", Err("is not of type \"integer\""));
+    check(&options, "portside", "anything", Ok(()));
     check(&options, "app/a.yaml", "port: 80\n", Ok(()));
     check(&options, "app/a.yml", "port: x\n", Err("/port: \"x\" is not of type"));
     check(&options, "app/a.yaml", "port: 1\nb: [\n", Err("invalid YAML: line "));
@@ -150,4 +151,91 @@ async fn a_check_stops_at_the_deadline_of_its_request() {
     schemas.check(&options, later, work).await.unwrap();
     let late = schemas.check(&options, Instant::now(), work).await;
     assert_eq!(late.unwrap_err().reason(), Some(Reason::TimedOut));
+}
+
+/// Checks a transaction under the document schema of `app/`. Keys and values are `KEY=VALUE`, separated by spaces,
+/// and a write without `=` is a delete.
+fn check_document(
+    stacks: &[&str],
+    schema: &str,
+    stored: &str,
+    writes: &str,
+    expected: Result<(), &str>,
+) {
+    let layers = stacks.iter().map(|stack| stack.split(',').map(str::to_owned).collect()).collect();
+    let text = DocumentSchema { layers, schema: schema.to_owned() }.encode();
+    let options =
+        options(&[(".quorate/document/app/", &text), (".quorate/secret/app/token", "{}")]);
+    let parse = |entries: &str| -> documents::Writes {
+        let entry = |entry: &str| match entry.split_once('=') {
+            Some((key, value)) => (format!("app/{key}").into(), Some(value.to_owned().into())),
+            None => (format!("app/{entry}").into(), None),
+        };
+        entries.split_whitespace().map(entry).collect()
+    };
+    let stored = parse(stored).into_iter().map(|(key, value)| (key, value.unwrap())).collect();
+    let parsed = parse(writes);
+    let affected =
+        documents::Document::affected(&options, &Vec::from_iter(parsed.keys()), false).unwrap();
+    let work = |checker: &mut Checker<'_>| {
+        affected.iter().try_for_each(|document| checker.document(document, &stored, &parsed))
+    };
+    match (block_on(Schemas::default().check(&options, Instant::now(), work)), expected) {
+        (Ok(()), Ok(())) => {}
+        (Err(error), Err(end)) => {
+            assert_eq!(error.reason(), Some(Reason::SchemaViolated));
+            assert!(error.to_string().ends_with(end), "`{error}` does not end with `{end}`");
+        }
+        (found, expected) => panic!("{writes}: {found:?}, not {expected:?}"),
+    }
+}
+
+#[test]
+fn a_document_schema_sees_the_file_that_the_settings_came_from() {
+    let schema = r#"{"type":"object","required":["name"],"additionalProperties":false,
+        "if":{"properties":{"tls":{"const":true}},"required":["tls"]},"then":{"required":["cert"]},
+        "properties":{"name":{"type":"string"},"tls":{"type":"boolean"},"cert":{},
+          "token":{"type":"string","pattern":"^t"},"mode":{"enum":["1","2"]},"a/b":{"type":"integer"},
+          "db":{"properties":{"pool":{"maximum":500},"mask":{"type":"integer"}}},
+          "hosts":{"type":"array","items":{"type":"string"}},
+          "notes":{"additionalProperties":{"type":"string"}},
+          "pair":{"oneOf":[{"properties":{"a":{"type":"string"},"b":{"type":"integer"}}},
+                           {"properties":{"a":{"type":"integer"},"b":{"type":"boolean"}}}]}}}"#;
+    let check = |writes, expected| check_document(&[], schema, "name=shop", writes, expected);
+    check(r#"db/pool=60 hosts=["a"] a/b=1"#, Ok(()));
+    check("name=1.10 mode=2 tls=no db/mask=0x1F pair/a=1 pair/b=2", Ok(()));
+    check("notes/team.example/owner=7", Ok(()));
+    check("name=7 db/pool=5000", Err("db/pool: 5000 is greater than the maximum of 500"));
+    check("hosts=[1]", Err(r#"hosts/0: 1 is not of type "string""#));
+    check("tls=true", Err(r#""cert" is a required property"#));
+    check("tls=yes", Err(r#""cert" is a required property"#));
+    check("name", Err(r#""name" is a required property"#));
+    check("nmae=x", Err("('nmae' was unexpected)"));
+    // Neither a secret nor a value that the request did not write is quoted.
+    check("token=hunter2", Err("`app/`: token: the value violates `pattern`"));
+    let hidden = Err("`app/`: db/pool: the value violates `maximum`");
+    check_document(&[], schema, "db/pool=5000", "name=shop", hidden);
+}
+
+#[test]
+fn a_document_schema_checks_each_stack_that_a_write_changes() {
+    let schema = r#"{"required":["host","pool"],"properties":{"pool":{"maximum":500},"tags":{"type":"object"}},
+        "dependentRequired":{"tls":["cert"]}}"#;
+    let check = |stored, writes, expected| {
+        check_document(&["base,env/test", "base,env/prod"], schema, stored, writes, expected);
+    };
+    let all = "base/pool=5 base/tags={} env/test/host=t env/test/pool=1 env/prod/host=p";
+    check(all, "base/pool=50 env/prod/tags/a=1 other/pool=5000", Ok(()));
+    let in_production = "base,env/prod would not match the schema of `app/`: pool: 5000 is greater than the maximum of 500";
+    check(all, "base/pool=5000", Err(in_production));
+    check(all, "base/pool", Err(r#""pool" is a required property"#));
+    check(all, "env/prod/host", Err(r#""host" is a required property"#));
+    // An environment that is already invalid does not block another.
+    check("base/pool=5 env/prod/pool=5000", "env/test/host=t", Ok(()));
+    // A stack can be built a layer at a time, but its last layer must complete it.
+    check("", "base/pool=5", Ok(()));
+    check("base/pool=5", "base/pool=6", Ok(()));
+    check("", "base/pool=5000", Err("the maximum of 500"));
+    check("base/pool=5", "env/prod/pool=6", Err(r#""host" is a required property"#));
+    check("base/pool=5 base/host=b", "base/tls=1", Err(r#""cert" is a required property"#));
 }
