@@ -4,6 +4,7 @@
 //! Steps, which apply the keys, are implemented in `quorate_client::config`.
 
 mod document;
+mod location;
 mod secret_copies;
 mod source;
 mod template;

@@ -111,6 +111,12 @@ impl MergeRead<'_> {
         }
     }
 
+    /// Whether a value that was read has an expiry or a lease.
+    pub(crate) fn has_lifetime(&self) -> bool {
+        let mut values = self.got.entry.iter().chain(&self.got.siblings);
+        self.lease.is_some() || values.any(|value| value.expires_at.is_some())
+    }
+
     /// Whether the merge is a compare-and-set: the level is `linearizable`, without a weaker one to fall back to.
     pub(crate) fn is_atomic(&self) -> bool {
         let receipt = &self.got.receipt;

@@ -12,7 +12,7 @@ use quorate_documents::text_of;
 use quorate_gateway::GatewayError;
 use quorate_gateway::request::consistency::ladder_to_wire;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::{Ladder, Mode};
+use quorate_types::{Ladder, Mode, RESERVED_PREFIX};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
@@ -73,8 +73,9 @@ pub(super) async fn evaluate(request: ApiRequest, body: Body) -> Response {
         });
         let got: v1::GetResponse = request.serve(get, request.context()?).await?;
         let (name, definition) = (name.clone(), got.entry.map(|entry| entry.value));
+        let is_stale = may_be_outdated(got.receipt.as_ref());
         let work = move |_| Some(evaluation_json(&name, definition.as_deref(), &context));
-        let result = run_blocking(&request, work).await?;
+        let result = marked(run_blocking(&request, work).await?, is_stale);
         let status = match result["errorCode"].as_str() {
             None => StatusCode::OK,
             Some(code) if code == FlagErrorCode::FlagNotFound.as_str() => StatusCode::NOT_FOUND,
@@ -92,21 +93,47 @@ pub(super) async fn evaluate_all(request: ApiRequest, body: Body) -> Response {
         let scan = flags_scan(&request)?;
         let prefix_bytes = scan.prefix.len();
         let found = request.scan_all(scan, FLAGS_MAX_BYTES).await?;
+        let is_stale = may_be_outdated(found.receipt.as_ref());
         let work = move |deadline| {
             let mut results = Vec::new();
-            for entry in found.entries.iter().filter(|entry| entry.key.len() > prefix_bytes) {
+            let flags = found.entries.iter().filter(|entry| {
+                entry.key.len() > prefix_bytes && !entry.key.starts_with(RESERVED_PREFIX.as_bytes())
+            });
+            for entry in flags {
                 if Instant::now() >= deadline {
                     return None;
                 }
                 let name = String::from_utf8_lossy(&entry.key[prefix_bytes..]);
-                results.push(evaluation_json(&name, Some(&entry.value), &context).to_string());
+                let result = evaluation_json(&name, Some(&entry.value), &context);
+                results.push(marked(result, is_stale).to_string());
             }
-            Some(format!(r#"{{"flags":[{}]}}"#, results.join(",")))
+            let metadata = if is_stale { r#","metadata":{"stale":true}"# } else { "" };
+            Some(format!(r#"{{"flags":[{}]{metadata}}}"#, results.join(",")))
         };
         let json = run_blocking(&request, work).await?;
         Ok(tagged_json(&request, found.receipt.as_ref(), Sha256::new_with_prefix(&json), json))
     };
     evaluated.await.unwrap_or_else(|failure: Failure| failure.respond(None))
+}
+
+/// Whether a read may have missed an acknowledged change: it was neither linearizable nor from a quorum.
+fn may_be_outdated(receipt: Option<&v1::Receipt>) -> bool {
+    let rung = receipt.and_then(|receipt| receipt.level).unwrap_or_default();
+    match rung.level() {
+        v1::Level::Linearizable => false,
+        v1::Level::Eventual => {
+            !matches!(rung.copies(), v1::Copies::Unspecified | v1::Copies::Quorum | v1::Copies::All)
+        }
+        _ => true,
+    }
+}
+
+/// Adds the flag metadata `stale`, which providers pass to their callers. They do not pass headers.
+fn marked(mut result: Value, is_stale: bool) -> Value {
+    if is_stale {
+        result["metadata"] = json!({"stale": true});
+    }
+    result
 }
 
 /// Runs `work` outside the threads that serve requests. It returns `None` if its deadline has passed.

@@ -216,7 +216,7 @@ fn line_to_json(line: &LineChange<'_>) -> Value {
     }
 }
 
-fn config_error_status(error: ConfigError) -> Status {
+pub(super) fn config_error_status(error: ConfigError) -> Status {
     let code = match error {
         ConfigError::Client(error) => return client_error_status(error),
         ConfigError::Key { ref source, .. } => source.code(),

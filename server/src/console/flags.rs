@@ -3,20 +3,18 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use quorate_client::WriteOptions;
+use quorate_client::config::{ConfigError, RESERVED};
 use quorate_client::flags::Flag;
 use quorate_documents::text_of;
 use quorate_proto::v1;
-use quorate_types::Level;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use tonic::Status;
 
+use super::configuration::config_error_status;
 use super::json::{bytes_to_json, receipt_to_json};
 use super::keys::{next_page_token, scan};
-use super::request::{
-    ConsoleRequest, client_error_status, conflict_error, json_or_inline_error, json_response,
-};
+use super::request::{ConsoleRequest, conflict_error, json_or_inline_error, json_response};
 
 /// Maximum size of a flag that the page shows. Parsing takes about a hundred times as much memory.
 const FLAG_DISPLAY_MAX_BYTES: usize = 256 << 10;
@@ -24,8 +22,9 @@ const FLAG_DISPLAY_MAX_BYTES: usize = 256 << 10;
 /// Lists one page of the flags under a prefix.
 pub(super) async fn flags(request: ConsoleRequest) -> Response {
     json_or_inline_error(scan(&request, "").await.map(|page| {
+        let flags = page.entries.iter().filter(|entry| !entry.key.starts_with(RESERVED.as_bytes()));
         json!({
-            "flags": page.entries.iter().map(flag_to_json).collect::<Vec<_>>(),
+            "flags": flags.map(flag_to_json).collect::<Vec<_>>(),
             "next": next_page_token(&page),
             "receipt": page.receipt.as_ref().map(receipt_to_json),
         })
@@ -55,9 +54,9 @@ pub(super) async fn toggle(request: ConsoleRequest) -> Response {
 async fn toggle_flag(request: &ConsoleRequest) -> Result<Value, Status> {
     let (client, key, expected_revision) =
         (request.client()?, request.query.bytes("key"), request.number("seen")?);
-    let options =
-        WriteOptions { ladder: Some(Level::Linearizable.into()), ..WriteOptions::default() };
-    let read = client.read_for_merge(key, options).await.map_err(client_error_status)?;
+    let key = str::from_utf8(&key).map_err(|_| Status::invalid_argument("the key is not UTF-8"))?;
+    let steps = client.key_steps(key).map_err(config_error_status)?;
+    let read = steps.read().await.map_err(config_error_status)?;
     let got = read.got();
     let entry = got
         .entry
@@ -66,9 +65,16 @@ async fn toggle_flag(request: &ConsoleRequest) -> Result<Value, Status> {
     let entry = entry.ok_or_else(|| conflict_error("The flag"))?;
     let (is_on, value) = toggle_definition(&entry.value)
         .ok_or_else(|| Status::invalid_argument("the key's value is not a valid flag"))?;
-    if read.compare_and_set(value).await.map_err(client_error_status)?.is_none() {
-        return Err(conflict_error("The flag"));
-    }
+    let user =
+        request.gateway.authorizer().with_user(&request.principal, |user| user.name().to_owned());
+    let message = if is_on { "enabled in the console" } else { "disabled in the console" };
+    match steps
+        .write(&read, Some(value.into()), user.as_deref().unwrap_or("console"), message)
+        .await
+    {
+        Err(ConfigError::Moved { .. }) => return Err(conflict_error("The flag")),
+        written => written.map_err(config_error_status)?,
+    };
     Ok(json!({"done": if is_on { "The flag is enabled." } else { "The flag is disabled." }}))
 }
 

@@ -127,6 +127,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
             "quorate-allocator",
             "quorate-types",
             "quorate-documents",
+            "quorate-schema",
             "quorate-proto",
             "quorate-storage",
             "quorate-cluster",

@@ -16,6 +16,7 @@ mod read;
 pub(super) mod render;
 mod rollout;
 mod schema;
+mod schema_report;
 mod secret;
 mod secret_keys;
 mod setting_history;
@@ -33,6 +34,7 @@ use quorate_documents::Reference;
 use quorate_transfer::marks;
 use quorate_types::Reason;
 
+use self::schema::{DOCUMENT_HINT, is_meant_for_document};
 use super::error::CliError;
 use super::exit::Exit;
 use super::global::Session;
@@ -56,7 +58,7 @@ pub(super) enum ConfigCommand {
     Show(read::ShowArgs),
     /// Export the values under a prefix to a directory or a single document
     Export(export::ExportArgs),
-    /// Manage JSON Schemas that validate values
+    /// Manage JSON Schemas that validate documents or single values
     #[command(subcommand)]
     Schema(schema::SchemaCommand),
     /// Manage the prefixes whose values are encrypted and masked
@@ -129,7 +131,15 @@ impl BundleArgs {
     }
 
     async fn plan(&self, client: &Client, config: &Config) -> Result<Plan, CliError> {
-        let bundle = self.read()?;
+        self.plan_of(self.read()?, client, config).await
+    }
+
+    async fn plan_of(
+        &self,
+        bundle: Bundle,
+        client: &Client,
+        config: &Config,
+    ) -> Result<Plan, CliError> {
         self.check_secrets(&bundle, client, config.prefix().as_str()).await?;
         let Bundle { keys, document } = bundle;
         let plan = config.plan(keys, self.prune).await?.revealing(self.reveal);
@@ -182,6 +192,9 @@ impl From<ConfigError> for CliError {
             ConfigError::Client(error) => return error.into(),
             ConfigError::Key { ref source, .. } => {
                 let hint = match source.reason() {
+                    Some(Reason::SchemaViolated) if is_meant_for_document(&source.to_string()) => {
+                        DOCUMENT_HINT
+                    }
                     Some(Reason::SchemaViolated) => "`quorate config schema show` shows the schema",
                     Some(Reason::ValueTooLong) => {
                         "`quorate keyspace alter NAME --value-max-bytes N` sets the limit"

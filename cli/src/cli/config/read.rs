@@ -127,13 +127,17 @@ fn time(step: &StepInfo) -> String {
     Timestamp::from_millis(step.time_ms).to_rfc3339()
 }
 
-/// The cells of a step: number, time, author, its three counts, and its purpose.
-pub(super) fn row(step: &StepInfo) -> [String; 7] {
-    let rollback_note = match (step.kind, step.restored) {
+/// What precedes the message of a rollback; empty for another step.
+pub(super) fn rollback_note(step: &StepInfo) -> String {
+    match (step.kind, step.restored) {
         (StepKind::Apply, _) => String::new(),
         (StepKind::Rollback, Some(number)) => format!("[back to {number}] "),
         (StepKind::Rollback, None) => format!("[undoes {}] ", step.number - 1),
-    };
+    }
+}
+
+/// The cells of a step: number, time, author, its three counts, and its purpose.
+pub(super) fn row(step: &StepInfo) -> [String; 7] {
     let first_line = step.message.lines().next().unwrap_or_default();
     [
         step.number.to_string(),
@@ -142,7 +146,7 @@ pub(super) fn row(step: &StepInfo) -> [String; 7] {
         step.added.to_string(),
         step.changed.to_string(),
         step.removed.to_string(),
-        format!("{rollback_note}{}", display_key(first_line.as_bytes())),
+        format!("{}{}", rollback_note(step), display_key(first_line.as_bytes())),
     ]
 }
 

@@ -1,9 +1,13 @@
 //! `quorate config apply` and `rollback`: computing plans and applying them as steps.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::Args;
-use quorate_client::config::{CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, Plan, StepInfo, Stepped};
+use quorate_client::config::{
+    CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, ConfigError, Plan, StepInfo, Stepped,
+};
+use quorate_config::Bundle;
 use serde_json::{Map, Value, json};
 
 use super::super::confirm::ConfirmArgs;
@@ -46,7 +50,8 @@ pub(in crate::cli) struct ApplyArgs {
 Creates a new step that restores the state after STEP byte for byte, including manually written
 keys. Without STEP, reverts the changes of the last step. Keys that were never part of a bundle
 are kept unless --prune is given. A rollback is an ordinary step and can itself be rolled back.
-Secrets keep their current values unless --secrets is given: earlier ones may have been revoked.")]
+Secrets are neither changed nor deleted unless --secrets is given: earlier values may have been
+revoked.")]
 pub(in crate::cli) struct RollbackArgs {
     /// Key prefix
     prefix: OsString,
@@ -56,7 +61,7 @@ pub(in crate::cli) struct RollbackArgs {
     /// Delete all keys that did not exist after STEP
     #[arg(long, requires = "step")]
     prune: bool,
-    /// Also restore the earlier values of secrets
+    /// Also restore the earlier values of secrets, and delete those that did not exist
     #[arg(long)]
     secrets: bool,
     /// Show the values of secrets
@@ -85,7 +90,7 @@ struct StepArgs {
     keep_history: u64,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Show the changes without applying them
+    /// Show the changes and run every check of the step, without applying it; needs the same permissions
     #[arg(long)]
     dry_run: bool,
 }
@@ -94,33 +99,53 @@ pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliEr
     let Session { client, mut output } = session;
     let config = config(&client, &args.bundle.prefix)?.keep_history(args.signed.keep_history);
     let stages = args.rollout.options()?;
-    let plan = args.bundle.plan(&client, &config).await?;
-    if !args.signed.dry_run {
-        rollout::check_none_running(&config).await?;
-    }
+    let bundle = args.bundle.read()?;
+    let plan = args.bundle.plan_of(bundle.clone(), &client, &config).await?;
+    rollout::check_none_running(&config).await?;
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }
-    let StepArgs { author, message, .. } = &args.signed;
-    if let Some(stages) = stages {
-        let started = config.start_rollout(&plan, &stages, author, message).await?;
-        return args.rollout.follow(&config, started, &mut output).await;
+    let StepArgs { author, message, dry_run, .. } = &args.signed;
+    let located = |error| locate(error, &bundle, &args.bundle.path, config.prefix().as_str());
+    match (stages, *dry_run) {
+        (None, true) => config.check(&plan, author, message).await.map_err(located),
+        (None, false) => {
+            let applied = config.apply(&plan, author, message).await.map_err(located)?;
+            print_step(&mut output, &plan, &applied)
+        }
+        (Some(stages), true) => {
+            config.check_rollout(&plan, &stages, author, message).await.map_err(located)
+        }
+        (Some(stages), false) => {
+            let started = config.start_rollout(&plan, &stages, author, message).await;
+            args.rollout.follow(&config, started.map_err(located)?, &mut output).await
+        }
     }
-    let applied = config.apply(&plan, author, message).await?;
-    print_step(&mut output, &plan, &applied)
+}
+
+/// Starts the error about a rejected key with the file and line that define it.
+fn locate(error: ConfigError, bundle: &Bundle, path: &Path, prefix: &str) -> CliError {
+    let name = match &error {
+        ConfigError::Key { key, .. } => key.strip_prefix(prefix),
+        _ => None,
+    };
+    match (name.and_then(|name| bundle.locate(path, name)), CliError::from(error)) {
+        (Some(location), CliError::Refused { exit, message, hint }) => {
+            CliError::refused(exit, format!("{location}: {message}"), hint)
+        }
+        (_, error) => error,
+    }
 }
 
 pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?.keep_history(args.signed.keep_history);
-    if !args.signed.dry_run {
-        rollout::check_none_running(&config).await?;
-    }
+    rollout::check_none_running(&config).await?;
     let plan = config.plan_back_with(args.step, args.prune, args.secrets).await?;
     for key in &plan.withheld_secrets {
         let key = quorate_transfer::display_key(key);
         output.notice(&format!(
-            "the secret {key} is not rolled back; --secrets restores its earlier value"
+            "the secret {key} is not rolled back; --secrets restores its earlier state"
         ));
     }
     let plan = plan.revealing(args.reveal);
@@ -128,11 +153,14 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
         return Ok(());
     }
     let StepArgs { author, message, .. } = &args.signed;
+    if args.signed.dry_run {
+        return Ok(config.check(&plan, author, message).await?);
+    }
     let applied = config.roll_back(&plan, args.step, author, message).await?;
     print_step(&mut output, &plan, &applied)
 }
 
-/// Shows the plan and returns whether to apply it.
+/// Shows the plan and returns whether to apply it or, in a dry run, to check it.
 fn confirm_plan(output: &mut Output, plan: &Plan, signed: &StepArgs) -> Result<bool, CliError> {
     output.outlive_reader();
     // JSON output is a single object with the result. `config diff` provides the differences.
@@ -141,7 +169,7 @@ fn confirm_plan(output: &mut Output, plan: &Plan, signed: &StepArgs) -> Result<b
     }
     output.flush()?;
     if signed.dry_run {
-        return Ok(false);
+        return Ok(plan.is_worth_a_step());
     }
     if !plan.is_worth_a_step() {
         if output.is_json() {

@@ -8,12 +8,15 @@ use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
 use quorate_types::prefix_end;
 
 use super::error::ConfigError;
-use super::layout::{ConfigPrefix, unescape};
+use super::layout::ConfigPrefix;
 use super::plan::Change;
 use super::step::{ChangeList, ContentChange};
 use super::store::{Config, linearizable};
 use crate::client::Client;
 use crate::options::ScanOptions;
+
+/// The number of keys that a listing reads before it skips the rest of a directory.
+const KEYS_PER_SEEK: u32 = 256;
 
 /// The first key after all keys in a directory.
 fn dir_end(dir: &str) -> Bytes {
@@ -22,8 +25,7 @@ fn dir_end(dir: &str) -> Bytes {
 }
 
 impl Client {
-    /// Lists up to `limit` prefixes to which configuration was applied. Takes one request per
-    /// prefix.
+    /// Lists up to `limit` prefixes to which configuration was applied.
     ///
     /// # Errors
     ///
@@ -41,25 +43,34 @@ impl Client {
         let mut found = Vec::new();
         let mut start = Bytes::from(format!("{CONFIG_FOLDERS}{}", escape(parent.as_bytes())));
         let end = prefix_end(&start);
-        for _ in 0..limit {
+        while found.len() < limit {
             let next = ScanOptions {
                 start,
                 end: end.clone(),
                 keys_only: true,
-                limit: 1,
+                limit: KEYS_PER_SEEK,
                 read: linearizable(),
                 ..ScanOptions::default()
             };
-            let Some(entry) = Box::pin(self.scan_all(next)).try_next().await? else {
+            let mut pages = Box::pin(self.scan_pages(next).map_ok(|page| page.entries));
+            let mut entries = Vec::new();
+            while entries.is_empty()
+                && let Some(page) = pages.try_next().await?
+            {
+                entries = page;
+            }
+            let Some(last) = entries.last() else {
                 break;
             };
-            let key = String::from_utf8_lossy(&entry.key[CONFIG_FOLDERS.len()..]);
-            let name = key.split('/').next().unwrap_or_default();
-            start = dir_end(&format!("{CONFIG_FOLDERS}{name}"));
-            // The empty prefix is stored under a name that is not a valid escape sequence.
-            let prefix = unescape(name).unwrap_or_default();
-            found.extend(ConfigPrefix::new(&String::from_utf8_lossy(&prefix)));
+            let path = String::from_utf8_lossy(&last.key[CONFIG_FOLDERS.len()..]);
+            start =
+                dir_end(&format!("{CONFIG_FOLDERS}{}", path.split('/').next().unwrap_or_default()));
+            // The directories of single keys belong to no prefix.
+            let owners = entries.iter().filter_map(|entry| ConfigPrefix::of_metadata(&entry.key));
+            found.extend(owners.map(|(prefix, _)| prefix));
+            found.dedup();
         }
+        found.truncate(limit);
         found.sort();
         Ok(found)
     }

@@ -11,7 +11,7 @@ use super::step::{ChangeList, ContentChange, Manifest, ManifestEntry};
 /// Chunk size for storing a manifest as contents; below the value size limit.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 
-/// The contents that must be stored before a step can reference them.
+/// The contents that a step references.
 pub(super) struct StepDraft {
     pub manifest: Vec<String>,
     pub changes: Vec<String>,
@@ -21,9 +21,9 @@ pub(super) struct StepDraft {
 }
 
 impl StepDraft {
-    /// With `has_secrets`, hashes appear only inside contents, which the nodes encrypt. A hash in a key or in
-    /// the step's record would let a reader of the disk test guesses.
-    pub(super) fn from_plan(plan: &Plan, number: u64, has_secrets: bool) -> StepDraft {
+    /// With `is_opaque`, hashes appear only inside contents, which the nodes encrypt. A hash in a key or in
+    /// the step's record would let a reader of the disk test guesses of a secret. Opaque names are also unique.
+    pub(super) fn from_plan(plan: &Plan, number: u64, is_opaque: bool) -> StepDraft {
         let empty = Manifest::default();
         let last = plan.base.head.as_ref().map_or(&empty, |head| &head.manifest);
         let stored =
@@ -37,7 +37,7 @@ impl StepDraft {
             }
             // Never reuse contents of older steps: garbage collection deletes a content as soon as
             // the following step does not reference it.
-            let name = if has_secrets {
+            let name = if is_opaque {
                 opaque_content_name(number, &hash)
             } else {
                 content_name(number, &hash)
@@ -67,7 +67,7 @@ impl StepDraft {
         }
         let mut split_chunks = |text: &[u8]| -> Vec<String> {
             let store = |chunk| {
-                let name = if has_secrets {
+                let name = if is_opaque {
                     opaque_content_name(number, "")
                 } else {
                     content_name(number, &content_hash(chunk))

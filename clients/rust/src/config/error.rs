@@ -1,6 +1,6 @@
 //! Errors from reading or changing configuration.
 
-use quorate_types::FieldError;
+use quorate_types::{Effect, FieldError, Reason};
 use thiserror::Error;
 
 use crate::error::ClientError;
@@ -16,7 +16,7 @@ pub enum ConfigError {
     /// The prefix or a key is invalid.
     #[error(transparent)]
     Invalid(#[from] FieldError),
-    /// The cluster rejected the new value of one key.
+    /// The cluster rejected the new value of one key, or a map of keys that violates a document schema.
     #[error("{key}")]
     Key {
         key: String,
@@ -70,6 +70,11 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
+    pub(super) fn is_over_quota(&self) -> bool {
+        matches!(self, Self::Client(error) | Self::Key { source: error, .. }
+            if error.reason() == Some(Reason::QuotaExceeded) && error.effect() == Effect::None)
+    }
+
     pub(super) fn is_key_missing(&self) -> bool {
         matches!(self, Self::Client(error) if is_key_missing(error))
     }

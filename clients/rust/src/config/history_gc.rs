@@ -15,7 +15,7 @@ use crate::operation::{Operation, Txn};
 use crate::options::{ScanOptions, WriteOptions};
 
 /// Maximum number of old steps that one step deletes.
-const STEPS_DROPPED_MAX: usize = 16;
+pub(super) const STEPS_DROPPED_MAX: usize = 16;
 /// Maximum number of deletes per batch.
 const DELETES_BATCH_MAX: usize = 1000;
 
@@ -56,13 +56,12 @@ impl Config {
     }
 
     /// Deletes all steps that are no longer retained as of step `number`, ahead of its transaction, to free
-    /// space for its contents. Returns whether there were any.
-    pub(super) async fn drop_expired_steps(&self, number: u64) -> Result<bool, ConfigError> {
-        let mut has_dropped = false;
+    /// space for its contents.
+    pub(super) async fn drop_expired_steps(&self, number: u64) -> Result<(), ConfigError> {
         loop {
             let mut keys = self.keys_to_collect(number).await?;
             if keys.is_empty() {
-                return Ok(has_dropped);
+                return Ok(());
             }
             // The steps come first, and are deleted atomically, so no step outlives its contents.
             let later = keys.split_off(keys.len().min(DELETES_BATCH_MAX));
@@ -70,7 +69,6 @@ impl Config {
             let options = WriteOptions { ladder: linearizable().ladder, ..WriteOptions::default() };
             self.client.txn(deletes.fold(Txn::default(), Txn::then), options).await?;
             self.delete_contents(later).await;
-            has_dropped = true;
         }
     }
 
@@ -107,8 +105,8 @@ impl Config {
         Ok(Some(content_refs(step, manifest, change_list)))
     }
 
-    /// Deletes unreferenced contents that did not fit into the step's transaction. On failure they
-    /// are leaked permanently, which is harmless: nothing reads them, and the step has committed.
+    /// Deletes unreferenced contents. On failure they are leaked permanently, which is harmless: nothing
+    /// reads them.
     pub(super) async fn delete_contents(&self, keys: Vec<Bytes>) {
         for batch in keys.chunks(DELETES_BATCH_MAX) {
             let deletes = batch.iter().cloned().map(Operation::delete).collect();

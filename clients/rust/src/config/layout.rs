@@ -3,7 +3,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
+pub(super) use quorate_types::config_keys::unescape;
+use quorate_types::config_keys::{CONFIG_FOLDERS, config_dir, key_dir};
 use quorate_types::{FieldError, RESERVED_PREFIX, prefix_end};
 use sha2::{Digest, Sha256};
 
@@ -48,6 +49,19 @@ impl ConfigPrefix {
             return Ok(Self(format!("{trimmed}/")));
         };
         Err(FieldError::new("prefix", problem))
+    }
+
+    /// The scope of the steps of one key, whose relative key is empty. It never leaves this crate.
+    pub(super) fn single_key(key: &str) -> Result<Self, FieldError> {
+        if key.is_empty() || key.ends_with('/') || key.len() > PREFIX_MAX_BYTES {
+            let problem = format!("must have 1 to {PREFIX_MAX_BYTES} bytes, and not end with `/`");
+            return Err(FieldError::new("key", problem));
+        }
+        Ok(Self(key.to_owned()))
+    }
+
+    pub(super) fn is_single_key(&self) -> bool {
+        !self.0.is_empty() && !self.0.ends_with('/')
     }
 
     /// The prefix, including its trailing slash.
@@ -146,12 +160,10 @@ impl ConfigPrefix {
     }
 
     fn dir(&self) -> String {
-        // A lone `%` is not a valid escape sequence, so it can represent the empty prefix.
-        let name = match self.0.as_str() {
-            "" => "%".to_owned(),
-            text => escape(text.trim_end_matches('/').as_bytes()),
-        };
-        format!("{CONFIG_FOLDERS}{name}/")
+        if self.is_single_key() {
+            return key_dir(self.0.as_bytes());
+        }
+        config_dir(self.0.trim_end_matches('/').as_bytes())
     }
 }
 
@@ -183,26 +195,11 @@ pub(super) fn content_hash(content: &[u8]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Decodes percent-escaped text. Returns `None` if it is malformed.
-pub(super) fn unescape(text: &str) -> Option<Bytes> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let digits = std::str::from_utf8(rest.get(..2)?).ok()?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        rest = &rest[2..];
-    }
-    Some(Bytes::from(bytes))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use quorate_types::config_keys::escape;
 
     use super::*;
 

@@ -3,17 +3,18 @@
 //!
 //! The keys are ordinary keys, so readers need not know about steps. Metadata is stored under
 //! [`RESERVED`] in the same keyspace: each prefix's steps, and the contents (blobs) that steps
-//! reference by hash. Contents are stored before the step, since they are invisible to readers. The
-//! step itself is one transaction: it checks that the plan's inputs are unchanged, and writes all
-//! changes and the step's record. A step is therefore atomic even if its client or a leader
+//! reference by hash. A step is one transaction: it checks that the plan's inputs are unchanged, and
+//! writes all changes and the step's record. A step is therefore atomic even if its client or a leader
 //! crashes. The same transaction deletes steps beyond the history limit.
 //!
 //! Reading directories and files, and displaying plans, belong to the command line.
 
 mod browse;
+mod commit;
 mod draft;
 mod error;
 mod history_gc;
+mod key_steps;
 mod layers;
 mod layout;
 mod live;
@@ -26,6 +27,7 @@ mod step;
 mod store;
 
 pub use error::ConfigError;
+pub use key_steps::{EarlierValue, KeyChanged, KeySteps, KeyVersion};
 pub use layers::{
     Explained, LayeredValue, empty_layer_warning, empty_layers, explain_layers, merge_layers,
     split_layers,

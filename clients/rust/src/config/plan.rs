@@ -59,12 +59,14 @@ pub struct Plan {
     pub unchanged: BTreeSet<Bytes>,
     /// Existing keys that are not in the bundle and are kept.
     pub kept: BTreeSet<Bytes>,
-    /// Secrets that a rollback leaves as they are, although the restored state had other values.
+    /// Secrets that a rollback leaves as they are, although the restored state had other values or none.
     pub withheld_secrets: BTreeSet<Bytes>,
     /// The state that the plan was computed from.
     pub(super) base: ConfigState,
     /// The source document, stored with the step.
     pub(super) document: Bytes,
+    /// The changes have been written, and the step only records them.
+    pub(super) is_written: bool,
     /// The keys whose values a preview must mask.
     secrets: Secrets,
 }
@@ -116,6 +118,7 @@ impl Plan {
             withheld_secrets: BTreeSet::new(),
             base,
             document: Bytes::new(),
+            is_written: false,
             secrets: Secrets::default(),
         };
         for (key, stored) in &plan.base.entries {

@@ -13,7 +13,7 @@ use super::store::{Config, Head};
 impl Config {
     /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
     /// step. Keys outside that state that no bundle wrote are kept, unless both `prune` and `to`
-    /// are set. Secrets do not return to earlier values, which may have been revoked: see
+    /// are set. Secrets are not deleted, and do not return to earlier values, which may have been revoked: see
     /// [`Plan::withheld_secrets`].
     ///
     /// # Errors
@@ -58,13 +58,18 @@ impl Config {
         let document = self.document_after(to.unwrap_or(head.step.number - 1));
         let document = document.await?;
         let bundle = self.contents(names, &state).await?;
-        let to_delete = match (prune, to) {
+        let mut to_delete: BTreeSet<Bytes> = match (prune, to) {
             (true, Some(_)) => {
                 state.entries.keys().filter(|key| !withheld.contains(*key)).cloned().collect()
             }
             // Undoing the last step leaves the keys that it did not touch.
             (_, _) => to_delete,
         };
+        for key in state.entries.keys().filter(|key| !bundle.contains_key(*key)) {
+            if !restores_secrets && secrets.covers(&self.prefix.key(key)) && to_delete.remove(key) {
+                withheld.insert(key.clone());
+            }
+        }
         let mut plan = Plan::new(state, bundle, &ExtraKeys::Remove(&to_delete))?;
         plan.withheld_secrets = withheld;
         Ok(plan.with_document(document).with_secrets(secrets))

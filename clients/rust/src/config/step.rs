@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_types::Revision;
 use quorate_types::config_keys::escape;
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,9 @@ pub struct StepInfo {
     pub changed: usize,
     /// Number of keys deleted.
     pub removed: usize,
+    /// The revision of the record, if it was read together with its author.
+    #[serde(skip)]
+    pub(super) revision: Option<Revision>,
     /// Contents that make up the [`Manifest`].
     pub(super) manifest: Vec<String>,
     /// Contents that make up the list of changes.

@@ -1,33 +1,25 @@
-//! Reads configuration, applies plans as steps, and reads the history of steps.
+//! Reads configuration and the history of its steps, and plans new steps.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use quorate_types::limits::TXN_OPERATIONS_MAX;
-use quorate_types::{Ladder, Level, Partitioning, Reason, Revision, boxed_future};
+use quorate_types::{Ladder, Level, Partitioning, Revision, boxed_future};
 
-use super::draft::StepDraft;
+use super::commit::StepLabel;
 use super::error::{ConfigError, is_key_missing};
 use super::layout::{ConfigPrefix, content_hash, hash_from_name};
 use super::plan::{ExtraKeys, Plan};
 use super::step::{Manifest, StepInfo, StepKind};
 use super::{CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES};
 use crate::client::Client;
-use crate::environment;
 use crate::error::ClientError;
-use crate::operation::{Expect, Operation, Txn};
-use crate::options::{ReadOptions, ScanOptions, WriteOptions};
+use crate::operation::Txn;
+use crate::options::{ReadOptions, ScanOptions};
 use crate::response::Receipt;
 
-/// Limits of one batch of contents: operations and bytes.
-const CONTENTS_BATCH_MAX: usize = 1000;
-const CONTENTS_BATCH_BYTES: usize = 4 << 20;
 /// Maximum number of contents fetched concurrently.
-const CONCURRENT_FETCHES_MAX: usize = 32;
-/// Maximum number of old step and content keys deleted in a step's transaction. They do not count
-/// toward the step's byte limit.
-const GC_DELETES_PER_STEP_MAX: usize = 4000;
+pub(super) const CONCURRENT_FETCHES_MAX: usize = 32;
 /// Maximum number of keys listed in a [`ConfigError::Moved`].
 const CONFLICTS_LISTED_MAX: usize = 16;
 
@@ -239,7 +231,7 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        self.step(plan, StepKind::Apply, None, author, message, Txn::default()).await
+        self.step(plan, StepLabel::apply(author, message), Txn::default()).await
     }
 
     /// Like [`apply`](Self::apply), for a plan from [`plan_back`](Self::plan_back).
@@ -254,8 +246,8 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        let also = Txn::default();
-        self.step(plan, StepKind::Rollback, to, author, message, also).await
+        let label = StepLabel { kind: StepKind::Rollback, restored: to, author, message };
+        self.step(plan, label, Txn::default()).await
     }
 
     /// Lists up to `limit` steps, newest first. A limit of 0 lists all.
@@ -294,6 +286,7 @@ impl Config {
             return Ok(None);
         };
         let mut step = parse_step(&entry.entry.value, &key)?;
+        step.revision = Some(entry.entry.revision);
         if let Some(Some(user)) = found.authors.into_iter().next()
             && user != step.author
         {
@@ -331,89 +324,6 @@ impl Config {
         }
     }
 
-    /// Commits a plan as a step. The conditions and writes of `also` join its transaction.
-    pub(super) async fn step(
-        &self,
-        plan: &Plan,
-        kind: StepKind,
-        restored: Option<u64>,
-        author: &str,
-        message: &str,
-        also: Txn,
-    ) -> Result<Stepped, ConfigError> {
-        if plan.base.head.is_none() {
-            self.check_layout().await?;
-        }
-        let number = plan.base.last_step().map_or(0, |step| step.number) + 1;
-        let has_secrets = self.client.secrets().await?.overlaps(self.prefix.as_str());
-        let draft = StepDraft::from_plan(plan, number, has_secrets);
-        let mut stored = self.store_contents(&draft.contents).await;
-        if stored.as_ref().is_err_and(|(error, _)| error.reason() == Some(Reason::QuotaExceeded))
-            && self.drop_expired_steps(number).await?
-        {
-            stored = self.store_contents(&draft.contents).await;
-        }
-        stored.map_err(|(error, name)| {
-            let hash = name.as_deref().map(hash_from_name);
-            let after = plan.after().into_iter();
-            let mut matching = after.filter(|(_, value)| hash == Some(&content_hash(value)));
-            self.key_error(error, matching.next().map(|(key, _)| key))
-        })?;
-        let (added, changed, removed) = plan.counts();
-        let step = StepInfo {
-            number,
-            kind,
-            restored,
-            author: author.to_owned(),
-            stated_author: None,
-            message: message.to_owned(),
-            time_ms: environment::wall_clock().0 / 1000,
-            added,
-            changed,
-            removed,
-            manifest: draft.manifest,
-            changes: draft.changes,
-            document: draft.document,
-        };
-        let mut garbage = self.keys_to_collect(number).await?;
-        let mut txn = self.transaction(plan, &step)?;
-        txn.compare.extend(also.compare);
-        txn.then.extend(also.then);
-        let capacity = TXN_OPERATIONS_MAX.saturating_sub(txn.then.len());
-        let capacity = capacity.min(GC_DELETES_PER_STEP_MAX);
-        let later = garbage.split_off(capacity.min(garbage.len()));
-        for key in garbage {
-            txn = txn.then(Operation::delete(key));
-        }
-        let options = WriteOptions {
-            ladder: Some(Ladder::from(Level::Linearizable)),
-            // A step overwrites the keys that it changes.
-            replace_siblings: true,
-            ..WriteOptions::default()
-        };
-        let done = self.client.txn(txn, options).await.map_err(|error| {
-            let index = rejected_index(&error, "then");
-            let key = index.and_then(|index| plan.changes.keys().nth(index));
-            self.key_error(error, key)
-        })?;
-        if !done.succeeded {
-            return Err(self.conflict_error(plan).await);
-        }
-        self.delete_contents(later).await;
-        Ok(Stepped { step, revision: done.revision, receipt: done.receipt })
-    }
-
-    /// Wraps an error, naming the rejected key if there is one.
-    pub(super) fn key_error(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
-        match key {
-            Some(key) => ConfigError::Key {
-                key: String::from_utf8_lossy(&self.prefix.key(key)).into_owned(),
-                source,
-            },
-            None => ConfigError::Client(source),
-        }
-    }
-
     /// Rejects unsupported partitioning before anything is stored. Only the first step needs this
     /// check.
     pub(super) async fn check_layout(&self) -> Result<(), ConfigError> {
@@ -431,38 +341,11 @@ impl Config {
         Ok(())
     }
 
-    /// Builds a transaction that compares every key that the plan saw, and writes the changes.
-    pub(super) fn plan_transaction(&self, plan: &Plan) -> Txn {
-        let expect = |revision: Option<Revision>| revision.map_or(Expect::Absent, Expect::Revision);
-        let head = plan.base.head.as_ref().map(|head| head.revision);
-        let mut txn = Txn::default().compare(self.prefix.head_key(), expect(head));
-        for (key, revision) in plan.observed_revisions() {
-            txn = txn.compare(self.prefix.key(key), expect(revision));
-        }
-        for (key, change) in &plan.changes {
-            let key = self.prefix.key(key);
-            txn = txn.then(match change.after() {
-                Some(value) => Operation::put(key, value.clone()),
-                None => Operation::delete(key),
-            });
-        }
-        txn
-    }
-
-    /// Builds the step's transaction: the plan's, with the step's record.
-    fn transaction(&self, plan: &Plan, step: &StepInfo) -> Result<Txn, ConfigError> {
-        let txn = self.plan_transaction(plan);
-        let record = serde_json::to_vec(step).map_err(|error| ConfigError::Damaged {
-            what: format!("step {}", step.number),
-            problem: error.to_string(),
-        })?;
-        Ok(txn
-            .then(Operation::put(self.prefix.step_key(step.number), record))
-            .then(Operation::put(self.prefix.head_key(), step.number.to_string())))
-    }
-
     /// Reads again to find out, as far as possible, which keys changed since the plan.
     pub(super) async fn conflict_error(&self, plan: &Plan) -> ConfigError {
+        if self.prefix.is_single_key() {
+            return ConfigError::Moved { moved: vec![self.prefix.to_string()] };
+        }
         let Ok(now) = self.read().await else {
             return ConfigError::Moved { moved: vec!["a key of the bundle".to_owned()] };
         };
@@ -487,7 +370,7 @@ impl Config {
         }
     }
 
-    async fn head(&self) -> Result<Option<Head>, ConfigError> {
+    pub(super) async fn head(&self) -> Result<Option<Head>, ConfigError> {
         let got = self.client.get_with(self.prefix.head_key(), self.read_options());
         let Some(entry) = got.await?.entry else {
             return Ok(None);
@@ -558,53 +441,6 @@ impl Config {
         Ok(entry.value)
     }
 
-    /// Stores contents under their names. A crash leaves only unreferenced contents, which the next
-    /// attempt stores again. An error includes the name of the rejected content, if known.
-    async fn store_contents(
-        &self,
-        contents: &BTreeMap<String, Bytes>,
-    ) -> Result<(), (ClientError, Option<String>)> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        for (name, content) in contents {
-            bytes += content.len();
-            batch.push((name, content));
-            if batch.len() == CONTENTS_BATCH_MAX || bytes > CONTENTS_BATCH_BYTES {
-                self.store_batch(&std::mem::take(&mut batch)).await?;
-                bytes = 0;
-            }
-        }
-        self.store_batch(&batch).await
-    }
-
-    async fn store_batch(
-        &self,
-        batch: &[(&String, &Bytes)],
-    ) -> Result<(), (ClientError, Option<String>)> {
-        if batch.is_empty() {
-            return Ok(());
-        }
-        let put = |(name, content): &(&String, &Bytes)| {
-            Operation::put(self.prefix.content_key(name), Bytes::clone(content))
-        };
-        let operations = batch.iter().map(put).collect();
-        let options = WriteOptions {
-            ladder: Some(Ladder::from(Level::Linearizable)),
-            ..WriteOptions::default()
-        };
-        let done = self.client.batch_with(operations, options).await;
-        let done = done.map_err(|error| {
-            let index = rejected_index(&error, "operations");
-            let name = index.and_then(|index| batch.get(index)).map(|(name, _)| (*name).clone());
-            (error, name)
-        })?;
-        for (index, result) in done.results.into_iter().enumerate() {
-            let name = batch.get(index).map(|(name, _)| (*name).clone());
-            result.map_err(|error| (error, name))?;
-        }
-        Ok(())
-    }
-
     pub(super) fn step_not_found(&self, number: u64, last: Option<u64>) -> ConfigError {
         ConfigError::NoStep {
             number,
@@ -635,16 +471,6 @@ fn check_read_size(bytes: usize) -> Result<(), ConfigError> {
         });
     }
     Ok(())
-}
-
-/// The list index in a rejected field's path, such as 3 in `then[3].put.value`.
-pub(super) fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
-    let ClientError::Server(error) = error else {
-        return None;
-    };
-    let field = &error.violations.first()?.field;
-    let index = field.strip_prefix(list)?.strip_prefix('[')?;
-    index.split_once(']')?.0.parse().ok()
 }
 
 pub(super) fn parse_step(value: &[u8], key: &Bytes) -> Result<StepInfo, ConfigError> {

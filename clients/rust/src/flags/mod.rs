@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_types::Revision;
+use quorate_types::{RESERVED_PREFIX, Revision};
 use serde_json::Value;
 
 pub use definition::{Condition, FLAG_RULES_MAX, Flag, FlagError, FlagType, Rule, Test, rounded};
@@ -134,7 +134,8 @@ impl Flags {
             let values = self.copy.values().into_iter();
             let flags = values.filter_map(|(key, value)| {
                 let name = key.slice(self.prefix.len()..);
-                (!name.is_empty()).then(|| (name, Flag::parse(&value)))
+                (!name.is_empty() && !key.starts_with(RESERVED_PREFIX.as_bytes()))
+                    .then(|| (name, Flag::parse(&value)))
             });
             *parsed = Arc::new(Parsed { revision, flags: flags.collect() });
         }

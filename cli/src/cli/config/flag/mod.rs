@@ -11,14 +11,15 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::TryStreamExt;
+use quorate_client::config::{ConfigError, KeyChanged, KeySteps, RESERVED};
 use quorate_client::flags::{
     Evaluation, EvaluationContext, FLAGS_PREFIX, Flag, FlagError, FlagType, Rule, evaluate_one,
     rounded,
 };
-use quorate_client::{Client, Entry, Receipt, ScanOptions, WriteOptions};
+use quorate_client::{Client, Entry, ReadOptions, Receipt, ScanOptions};
 use quorate_documents::{Form, Node, line, parse, text_of};
 use quorate_transfer::display_key;
-use quorate_types::{Level, Revision};
+use quorate_types::{Ladder, Revision};
 use serde_json::{Map, Value, json};
 
 use crate::cli::error::CliError;
@@ -47,6 +48,8 @@ pub(in crate::cli) enum FlagCommand {
     Delete(versions::DeleteArgs),
     /// List a flag's definitions, newest first
     History(versions::HistoryArgs),
+    /// Restore an earlier definition of a flag
+    Rollback(versions::RollbackArgs),
 }
 
 #[derive(Args, Debug)]
@@ -60,6 +63,35 @@ impl FlagPrefix {
     fn key(&self, name: &str) -> Bytes {
         Bytes::from(format!("{}{name}", self.prefix))
     }
+
+    fn steps(&self, client: &Client, name: &str) -> Result<KeySteps, CliError> {
+        Ok(client.key_steps(&format!("{}{name}", self.prefix))?)
+    }
+}
+
+#[derive(Args, Debug)]
+struct FlagLevel {
+    /// Consistency level, such as stale, or a fallback list such as 'linearizable@200ms > stale' [default: the
+    /// keyspace's]
+    #[arg(long, value_name = "LEVEL")]
+    level: Option<Ladder>,
+}
+
+impl FlagLevel {
+    fn read(&self) -> ReadOptions {
+        ReadOptions { ladder: self.level.clone(), ..ReadOptions::default() }
+    }
+}
+
+/// What the step of a change records.
+#[derive(Args, Debug)]
+struct ChangeArgs {
+    /// Author to record for the step; the history shows the authenticated user instead, if there is one
+    #[arg(long, env = "USER", default_value = "unknown", hide_env_values = true)]
+    author: String,
+    /// Description of the change
+    #[arg(long, short, default_value = "", hide_default_value = true)]
+    message: String,
 }
 
 #[derive(Args, Debug)]
@@ -81,8 +113,8 @@ variant. Tests: in (the default), not_in, starts_with, ends_with, contains, abov
 split assigns each variant a share of all targeting keys (or of the attribute named by `by`).
 Increasing one of two shares never moves a key out of it.
 
-VALUE, --percent, --enable and --disable fail with exit code 4 if the flag is modified
-concurrently."##)]
+Each change is a step in `flag history`. The command prints the flag's revision, and fails with exit
+code 4 if the flag is modified concurrently."##)]
 pub(in crate::cli) struct SetArgs {
     /// Flag name
     name: String,
@@ -104,6 +136,8 @@ pub(in crate::cli) struct SetArgs {
     /// Enable the flag
     #[arg(long)]
     enable: bool,
+    #[command(flatten)]
+    change: ChangeArgs,
     #[command(flatten)]
     at: FlagPrefix,
 }
@@ -134,6 +168,8 @@ pub(in crate::cli) struct GetArgs {
     default: Option<String>,
     #[command(flatten)]
     at: FlagPrefix,
+    #[command(flatten)]
+    level: FlagLevel,
 }
 
 #[derive(Args, Debug)]
@@ -143,6 +179,8 @@ pub(in crate::cli) struct GetArgs {
 pub(in crate::cli) struct ListArgs {
     #[command(flatten)]
     at: FlagPrefix,
+    #[command(flatten)]
+    level: FlagLevel,
 }
 
 fn parse_percent(text: &str) -> Result<f64, String> {
@@ -208,6 +246,7 @@ pub(in crate::cli) async fn run(command: FlagCommand, session: Session) -> Resul
         FlagCommand::Explain(args) => explain(args, session).await,
         FlagCommand::Delete(args) => versions::delete(args, session).await,
         FlagCommand::History(args) => versions::history(args, session).await,
+        FlagCommand::Rollback(args) => versions::roll_back(args, session).await,
     }
 }
 
@@ -233,28 +272,44 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
         return Err(CliError::usage("a flag name must not be empty or contain `/`", ""));
     }
     let key = args.at.key(&args.name);
-    let options =
-        WriteOptions { ladder: Some(Level::Linearizable.into()), ..WriteOptions::default() };
-    let read = client.read_for_merge(key.clone(), options).await?;
+    let steps = args.at.steps(&client, &args.name)?;
+    let read = steps.read().await?;
     if args.file.is_none() {
         refuse_siblings(&key, read.got())?;
     }
     let (flag, source) = wanted(&args, read.got().entry.as_ref())?;
     flag.validate().map_err(|error| invalid_flag_error(&args.name, &error))?;
     let text = format_full_precision(&json!(flag), source.as_ref());
-    let Some(written) = read.compare_and_set(text).await? else {
-        return Err(CliError::refused(
-            Exit::Condition,
-            format!("flag {:?} was modified concurrently", args.name),
-            "check its current state with `quorate flag list`",
-        ));
-    };
+    let ChangeArgs { author, message } = &args.change;
+    let changed = steps.write(&read, Some(text.into()), author, message).await;
+    let changed = changed.map_err(|error| change_error(&args.name, error))?;
     if !flag.enabled && !args.disable {
         output.notice(
             "the flag is disabled: applications use their own default until you pass --enable",
         );
     }
-    print_revision(&mut output, args.name, written.revision, &written.receipt)
+    print_change(&mut output, args.name, &changed)
+}
+
+/// Words the error of a step for a flag.
+fn change_error(name: &str, error: ConfigError) -> CliError {
+    match error {
+        ConfigError::Moved { .. } => CliError::refused(
+            Exit::Condition,
+            format!("flag {name:?} was modified concurrently"),
+            "check its current state with `quorate flag list`",
+        ),
+        ConfigError::NoStep { number, .. } => CliError::refused(
+            Exit::NotFound,
+            format!("flag {name:?} has no step {number}"),
+            "`quorate flag history NAME` lists its steps",
+        ),
+        error => error.into(),
+    }
+}
+
+fn print_change(output: &mut Output, name: String, changed: &KeyChanged) -> Result<(), CliError> {
+    print_revision(output, name, changed.revision, changed.step, &changed.receipt)
 }
 
 /// Prints the result of a change to a flag.
@@ -262,12 +317,14 @@ fn print_revision(
     output: &mut Output,
     name: String,
     revision: Revision,
+    step: Option<u64>,
     receipt: &Receipt,
 ) -> Result<(), CliError> {
     if output.is_json() {
         let mut object = Map::new();
         object.insert("flag".to_owned(), name.into());
         object.insert("revision".to_owned(), revision.0.into());
+        object.insert("step".to_owned(), step.into());
         output.object(object, receipt)?;
     } else {
         output.line(revision)?;
@@ -339,7 +396,7 @@ fn percentage_flag(percent: f64, existing: Option<Flag>) -> Result<Flag, CliErro
 
 /// Evaluates the flag's current definition. Also returns the value as it was written.
 async fn evaluate(args: &GetArgs, client: &Client) -> Result<(Evaluation, Option<Node>), CliError> {
-    let entry = client.get(args.at.key(&args.name)).await?.entry;
+    let entry = client.get_with(args.at.key(&args.name), args.level.read()).await?.entry;
     let found = entry.as_ref().map(|entry| Flag::parse(&entry.value));
     let context = EvaluationContext {
         targeting_key: args.targeting_key.clone(),
@@ -448,10 +505,14 @@ async fn explain(args: GetArgs, session: Session) -> Result<(), CliError> {
 
 async fn list(args: ListArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let scan = ScanOptions::prefix(args.at.prefix.clone());
+    let scan =
+        ScanOptions { read: args.level.read(), ..ScanOptions::prefix(args.at.prefix.clone()) };
     let mut entries = Box::pin(client.scan_all(scan));
     let mut rows = Vec::new();
     while let Some(entry) = entries.try_next().await? {
+        if entry.key.starts_with(RESERVED.as_bytes()) {
+            continue;
+        }
         let name = display_key(&entry.key[args.at.prefix.len()..]);
         let flag = Flag::parse(&entry.value);
         if output.is_json() {

@@ -13,14 +13,13 @@ use sha2::{Digest, Sha256};
 
 use super::record::{ABORTED, REASON_MAX_BYTES};
 use super::{Rollout, RolloutOptions, RolloutState};
+use crate::config::commit::StepLabel;
 use crate::config::draft::CHUNK_BYTES;
 use crate::config::layout::{STAGED_DELETE, STAGED_PUT, content_hash, unescape};
 use crate::config::plan::ExtraKeys;
-use crate::config::store::{linearizable, rejected_index};
-use crate::config::{Config, ConfigError, ConfigState, Plan, StepKind};
-use crate::error::ClientError;
+use crate::config::store::linearizable;
+use crate::config::{Config, ConfigError, ConfigState, Plan};
 use crate::operation::{Expect, Operation, Txn};
-use crate::options::WriteOptions;
 
 /// The subdirectory of a rollout's staged keys that holds the chunks of its [`StagedPlan`].
 const STAGED_PLAN: &str = "plan/";
@@ -44,6 +43,14 @@ struct StagedPlan {
     /// The bundle's other keys, escaped.
     unchanged: Vec<String>,
     document: String,
+}
+
+/// The transaction that starts a rollout.
+struct Start {
+    rollout: Rollout,
+    txn: Txn,
+    /// The revision of the previous rollout's record.
+    revision: Option<Revision>,
 }
 
 /// New values by name. `None` removes the key.
@@ -107,6 +114,42 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Rollout, ConfigError> {
+        let Start { rollout, txn, revision } =
+            self.start_of(plan, options, author, message).await?;
+        self.validate_changes(plan).await?;
+        if self.try_commit(txn).await? {
+            Ok(rollout)
+        } else if self.stored_rollout().await?.unzip().1 != revision {
+            Err(conflict("another rollout was started".to_owned()))
+        } else {
+            Err(self.conflict_error(plan).await)
+        }
+    }
+
+    /// Runs every check of [`start_rollout`](Self::start_rollout) and of the final step, and changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// The error that either would have now.
+    pub async fn check_rollout(
+        &self,
+        plan: &Plan,
+        options: &RolloutOptions,
+        author: &str,
+        message: &str,
+    ) -> Result<(), ConfigError> {
+        let start = self.start_of(plan, options, author, message).await?;
+        self.check(plan, author, message).await?;
+        Ok(self.rehearse_txn(start.txn).await?)
+    }
+
+    async fn start_of(
+        &self,
+        plan: &Plan,
+        options: &RolloutOptions,
+        author: &str,
+        message: &str,
+    ) -> Result<Start, ConfigError> {
         options.validate()?;
         self.check_layout().await?;
         let (previous, revision) = self.current_rollout().await?;
@@ -128,7 +171,6 @@ impl Config {
             // No instance can read the prefix until a plain step has replaced the secret.
             return Err(error.clone().into());
         }
-        self.validate_changes(plan).await?;
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let rollout = Rollout {
             id,
@@ -146,13 +188,7 @@ impl Config {
         txn.compare.extend(self.plan_transaction(plan).compare);
         txn.then.extend(self.staged_keys(id, plan, author));
         txn.then.push(self.reservation(&rollout));
-        if self.try_commit(txn).await? {
-            Ok(rollout)
-        } else if self.stored_rollout().await?.unzip().1 != revision {
-            Err(conflict("another rollout was started".to_owned()))
-        } else {
-            Err(self.conflict_error(plan).await)
-        }
+        Ok(Start { rollout, txn, revision })
     }
 
     /// Rolls the running rollout back, and returns it. Returns `None` if none is running.
@@ -183,17 +219,12 @@ impl Config {
     }
 
     /// Checks permissions, sizes and schemas, which do not apply to staged keys, before any instance gets the
-    /// values. It sends the real writes under a condition that cannot hold.
+    /// values. The driver checks quotas, and records their rejection in the history.
     pub(super) async fn validate_changes(&self, plan: &Plan) -> Result<(), ConfigError> {
-        let txn = self
-            .plan_transaction(plan)
-            .compare(self.prefix.rollout_key(), Expect::Absent)
-            .compare(self.prefix.rollout_key(), Expect::Revision(Revision(1)));
-        self.try_commit(txn).await.map(drop).map_err(|error| {
-            let key =
-                rejected_index(&error, "then").and_then(|index| plan.changes.keys().nth(index));
-            self.key_error(error, key)
-        })
+        match self.rehearse(plan, self.plan_transaction(plan)).await {
+            Err(error) if error.is_over_quota() => Ok(()),
+            result => result,
+        }
     }
 
     fn staged_keys(&self, id: u64, plan: &Plan, author: &str) -> Vec<Operation> {
@@ -349,10 +380,8 @@ impl Config {
     ) -> Result<(), ConfigError> {
         let config = self.clone().keep_history(staged.plan.keep_steps);
         let record = self.replace_record(Some(revision), completed);
-        config
-            .step(plan, StepKind::Apply, None, &staged.plan.author, &completed.message, record)
-            .await
-            .map(drop)
+        let label = StepLabel::apply(&staged.plan.author, &completed.message);
+        config.step(plan, label, record).await.map(drop)
     }
 
     /// A transaction that writes the record if it still has `revision`, and adds a failure to the history.
@@ -369,16 +398,5 @@ impl Config {
             txn = txn.then(Operation::put(key, rollout.encode()));
         }
         txn
-    }
-
-    /// Runs a transaction, and returns whether its conditions held.
-    #[boxed_future]
-    pub(super) async fn try_commit(&self, txn: Txn) -> Result<bool, ClientError> {
-        let options = WriteOptions {
-            ladder: linearizable().ladder,
-            replace_siblings: true,
-            ..WriteOptions::default()
-        };
-        Ok(self.client.txn(txn, options).await?.succeeded)
     }
 }
