@@ -56,7 +56,7 @@ type Receipt struct {
 // Entry is a key and its value.
 type Entry struct {
 	Key string
-	// Value is empty if only keys were requested.
+	// Value is empty if only keys were requested, and for a set or map.
 	Value []byte
 	// Revision is the revision of the write that set this value, in microseconds since the Unix epoch.
 	Revision uint64
@@ -64,8 +64,10 @@ type Entry struct {
 	ExpiresAt time.Time
 	// Dot is the unique ID of an eventual write. It is empty for a committed value.
 	Dot string
-	// Siblings is the number of other concurrent values, in the result of a get or a scan. Got.Values returns them.
+	// Siblings is the number of other concurrent values. Got.Values returns them.
 	Siblings int
+	// Typed is the state of a counter, set or map. It is zero if only keys were requested.
+	Typed Typed
 }
 
 // Got is the result of Get.
@@ -197,7 +199,7 @@ func readGot(key string, wire *pb.GetResponse) *Got {
 		Entry: readEntry(wire.Entry), Found: wire.Found, Concurrent: readEntries(wire.Siblings),
 		Typed: readTyped(wire.Typed), Partial: wire.Partial, Receipt: readReceipt(wire.Receipt),
 	}
-	got.Key, got.Siblings = key, len(got.Concurrent)
+	got.Key, got.Siblings, got.Entry.Typed = key, len(got.Concurrent), got.Typed
 	for i := range got.Concurrent {
 		got.Concurrent[i].Siblings = got.Siblings
 	}
@@ -211,6 +213,9 @@ func readEntry(wire *pb.KeyValue) Entry {
 		Revision: wire.GetRevision(),
 		Dot:      wire.GetDot(),
 		Siblings: int(wire.GetSiblings()),
+	}
+	if wire.GetTyped() != nil {
+		entry.Typed = readTyped(wire.GetTyped())
 	}
 	if wire.GetExpiresAt() != 0 {
 		entry.ExpiresAt = time.UnixMicro(int64(wire.GetExpiresAt()))
@@ -236,11 +241,13 @@ func readOptional(wire *pb.KeyValue) *Entry {
 }
 
 func readEvent(wire *pb.WatchEvent) Event {
-	return Event{
+	event := Event{
 		Entry:      readEntry(wire.Entry),
 		Deleted:    wire.Kind == pb.WatchEvent_KIND_DELETE,
 		Previous:   readOptional(wire.Previous),
 		Concurrent: readEntries(wire.Siblings),
 		Typed:      readTyped(wire.Typed),
 	}
+	event.Siblings, event.Entry.Typed = max(event.Siblings, len(event.Concurrent)), event.Typed
+	return event
 }

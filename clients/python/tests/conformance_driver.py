@@ -57,6 +57,25 @@ class Driver:
     def typed(self, key):
         return state_of(self.client.get(key).typed)
 
+    def read(self, key, reader, revision):
+        client = self.client
+        if reader == "get":
+            got = client.get(key)
+            return shown(got, len(got.siblings))
+        if reader in ("watch", "previous"):
+            with client.watch(key, from_revision=revision, previous=True) as watch:
+                event = next(watch)
+            return shown(event.entry, len(event.siblings)) if reader == "watch" else shown(event.previous)
+        readers = {
+            "scan": lambda: next(iter(client.scan(key))),
+            "list": lambda: next(client.list(key)),
+            "query": lambda: next(iter(client.query("by-key", key))),
+            "transaction": lambda: client.transaction(then=[quorate.Get(key)]).entries[0],
+            "condition": lambda: client.cas(key, "", absent=True).current,
+            "history": lambda: client.history(key).versions[0].entry,
+        }
+        return shown(readers[reader]())
+
     def update(self, key, change):
         return state_of(self.client.update(key, change_of(change)).typed)
 
@@ -148,6 +167,12 @@ def change_of(change):
         "remove": lambda elements: Change.remove(*elements),
         "fields": lambda fields: Change.fields({name: change_of(item) for name, item in fields.items()}),
     }[kind](argument)
+
+
+def shown(entry, siblings=None):
+    contents = entry.value.hex() if entry.typed is None else state_of(entry.typed)
+    expires_at = int(entry.expires_at.timestamp()) if entry.expires_at else 0
+    return [contents, entry.siblings if siblings is None else siblings, entry.revision, expires_at]
 
 
 def state_of(typed):

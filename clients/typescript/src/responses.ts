@@ -62,7 +62,7 @@ export interface Receipt {
 /** A key and its value. */
 export class Entry {
   readonly key: Uint8Array;
-  /** Empty if only keys were requested. */
+  /** Empty if only keys were requested, and for a set or map. */
   readonly value: Uint8Array;
   /** The revision of the write that set this value, in microseconds since the Unix epoch. */
   readonly revision: bigint;
@@ -70,16 +70,19 @@ export class Entry {
   readonly expiresAt: Date | undefined;
   /** The dot (unique ID) of an eventual write, or empty for a committed value. */
   readonly dot: string;
-  /** In a scan at an eventual level, the number of other concurrent values. Use a get to read them. */
+  /** The number of other concurrent values. Use a get to read them. 0 in a watch event, which lists them. */
   readonly siblings: number;
+  /** The state of a counter, set or map. Undefined for a plain value, and if only keys were requested. */
+  readonly typed: Typed | undefined;
 
-  constructor(wire: kv.KeyValue) {
+  constructor(wire: kv.KeyValue, typed = wire.typed) {
     this.key = wire.key;
     this.value = wire.value;
     this.revision = wire.revision;
     this.expiresAt = time(wire.expiresAt);
     this.dot = wire.dot;
     this.siblings = wire.siblings;
+    this.typed = readTyped(typed);
   }
 
   /** The key as text. Throws a TypeError if it is not UTF-8. */

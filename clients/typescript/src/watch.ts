@@ -60,7 +60,7 @@ export class WatchEvent {
 
   constructor(event: wire.WatchEvent) {
     this.kind = event.kind === wire.WatchEvent_Kind.DELETE ? "delete" : "put";
-    this.entry = new Entry(event.entry!);
+    this.entry = new Entry(event.entry!, event.typed);
     this.previous = event.previous && new Entry(event.previous);
     this.typed = readTyped(event.typed);
     this.siblings = event.siblings.map((item) => new Entry(item));

@@ -22,6 +22,8 @@ interface Command {
   level?: string;
   ttl_ms?: number;
   gate?: string;
+  reader: string;
+  revision: number;
   compare?: [string, string | number | boolean][];
   then?: Step[];
   otherwise?: Step[];
@@ -60,6 +62,8 @@ async function run(command: Command): Promise<unknown> {
       return merge(client, command, level);
     case "typed":
       return stateOf((await client.get(key)).typed!);
+    case "read":
+      return read(client, command);
     case "update":
       return stateOf((await client.update(key, command.change)).typed);
     case "transaction":
@@ -150,6 +154,39 @@ async function query(client: quorate.Client, { key, spans, prefix, limit }: Comm
   const keys = [];
   for await (const entry of client.query(key, match, { prefix, limit })) keys.push(entry.keyText);
   return keys;
+}
+
+async function read(client: quorate.Client, { key, reader, revision }: Command): Promise<unknown> {
+  const first = async <T>(items: AsyncIterable<T>): Promise<T> => {
+    for await (const item of items) return item;
+    throw new Error(`${reader} returned nothing`);
+  };
+  const event = async () => first(await client.watch(key, { from: BigInt(revision), previous: true }));
+  const row = (entry: quorate.Entry | undefined) => shown(entry!, entry!.siblings);
+  switch (reader) {
+    case "get":
+      return client.get(key).then((got) => shown(got, got.siblings.length));
+    case "scan":
+      return row(await first(client.scan(key)));
+    case "list":
+      return row(await first(client.list(key)));
+    case "query":
+      return row(await first(client.query("by-key", key)));
+    case "transaction":
+      return row((await client.transaction({ then: [{ get: key }] })).entries[0]);
+    case "condition":
+      return row((await client.compareAndSet(key, "", { absent: true })).current);
+    case "watch":
+      return event().then(({ entry, siblings }) => shown(entry, siblings.length));
+    case "previous":
+      return row((await event()).previous);
+  }
+  throw new Error(`unknown reader ${reader}`);
+}
+
+function shown({ value, typed, revision, expiresAt }: quorate.Entry | quorate.Got, siblings: number): unknown {
+  const contents = typed ? stateOf(typed) : Buffer.from(value!).toString("hex");
+  return [contents, siblings, Number(revision), Math.floor((expiresAt?.getTime() ?? 0) / 1000)];
 }
 
 function stateOf(typed: quorate.Typed): unknown {

@@ -32,6 +32,12 @@ func runData(ctx context.Context, client *quorate.Client, c command) (any, error
 	switch c.Op {
 	case "served":
 		return served(ctx, client, c, level)
+	case "read":
+		entry, err := read(ctx, client, c)
+		if err != nil {
+			return nil, err
+		}
+		return shown(entry), nil
 	case "merge":
 		return merge(ctx, client, c, level)
 	case "put":

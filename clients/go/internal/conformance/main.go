@@ -19,7 +19,8 @@ import (
 
 type command struct {
 	Op, Keyspace, Key, Value, Prefix, Context, Token, Level string
-	Gate                                                    string
+	Gate, Reader                                            string
+	Revision                                                uint64
 	Endpoints                                               []string
 	CertsDir                                                string `json:"certs_dir"`
 	TokenFile                                               string `json:"token_file"`

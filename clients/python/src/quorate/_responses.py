@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
 from typing import Union
 
@@ -94,7 +94,7 @@ class Entry:
 
     key: bytes
     value: bytes
-    """Empty if only keys were requested."""
+    """Empty if only keys were requested, and for a set or map."""
     revision: int
     """The revision of the write that set this value, in microseconds since the Unix epoch."""
     expires_at: datetime | None = None
@@ -102,7 +102,9 @@ class Entry:
     dot: str = ""
     """The dot (unique ID) of an eventual write, or empty for a committed value."""
     siblings: int = 0
-    """In a scan at an eventual level, the number of other concurrent values. Use a get to read them."""
+    """The number of other concurrent values. Use a get to read them. 0 in a watch event, which lists them."""
+    typed: Typed = field(default=None, hash=False)
+    """The state of a counter, set or map. None if only keys were requested."""
 
     @property
     def text(self) -> str:
@@ -376,6 +378,7 @@ def entry(wire: kv.KeyValue) -> Entry:
         expires_at=_time(wire.expires_at),
         dot=wire.dot,
         siblings=wire.siblings,
+        typed=typed(wire.typed) if wire.HasField("typed") else None,
     )
 
 
@@ -436,12 +439,13 @@ def typed(wire: kv.TypedValue) -> Typed:
 
 
 def watch_event(wire: wire_watch.WatchEvent) -> WatchEvent:
+    state, changed = typed(wire.typed), entry(wire.entry)
     return WatchEvent(
         kind="delete" if wire.kind == wire_watch.WatchEvent.KIND_DELETE else "put",
-        entry=entry(wire.entry),
+        entry=changed if state is None else replace(changed, typed=state),
         previous=entry(wire.previous) if wire.HasField("previous") else None,
         siblings=tuple(map(entry, wire.siblings)),
-        typed=typed(wire.typed),
+        typed=state,
         tentative=wire.state == wire_watch.WatchEvent.STATE_TENTATIVE,
         dots=tuple(wire.dots),
     )
