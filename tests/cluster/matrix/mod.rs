@@ -27,13 +27,15 @@ mod states;
 use std::collections::BTreeSet;
 
 use prost_reflect::DescriptorPool;
+use quorate_client::{AggregateOptions, Operation, Txn, WriteOptions};
 use quorate_types::Mode;
 
 use self::copiers::Copier;
 use self::front_ends::FrontEnd;
 use self::readers::Reader;
-use self::seen::check_cell;
-use self::source::Source;
+use self::seen::{Seen, check_cell};
+use self::source::{SPLIT_KEY, Source};
+use self::states::{State, TTL};
 
 #[track_caller]
 fn assert_no_failures(failures: &[String]) {
@@ -56,6 +58,34 @@ async fn every_reader_shows_what_a_get_does() {
         }
     }
     assert_no_failures(&failures);
+    check_own_write_across_ranges(&source).await;
+    check_aggregates(&source).await;
+}
+
+/// A get after a put in the same transaction shows the key as later gets do, in any of its ranges.
+async fn check_own_write_across_ranges(source: &Source) {
+    let client = source.client.keyspace("strong-siblings").unwrap();
+    for key in ["a", SPLIT_KEY] {
+        let put =
+            Operation::Put { key: key.into(), value: "v".into(), ttl: Some(TTL), lease: None };
+        let txn =
+            Txn::default().then(put).then(Operation::get("a")).then(Operation::get(SPLIT_KEY));
+        let done = client.txn(txn, WriteOptions::default()).await.unwrap();
+        let mut rows = done.results.into_iter().filter_map(|result| result.entry);
+        let row = rows.find(|row| row.key == key).unwrap();
+        let got = Seen::of_got(&client.get(key).await.unwrap()).unwrap();
+        assert_eq!(Seen::of_row(&row).compare(&got), Ok(()), "{key}");
+    }
+}
+
+/// Expressions cannot read a set or map, and must not take it for empty.
+async fn check_aggregates(source: &Source) {
+    for key in source.keys.iter().filter(|key| matches!(key.state, State::Set | State::Map)) {
+        let mut options = AggregateOptions::default();
+        options.group_by = vec!["value".to_owned()];
+        let refusal = source.client(key).aggregate(options).await.unwrap_err().to_string();
+        assert!(refusal.contains("expressions cannot read"), "{key}: {refusal}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
