@@ -284,7 +284,7 @@ impl Archive {
     }
 
     /// Lists the backups with no restore point at or after `before`, except the newest backup of
-    /// each cluster and keyspace selection.
+    /// each cluster and keyspace selection, and the newest one that omits nothing.
     ///
     /// # Errors
     /// The location cannot be read. Corrupt backups are not an error, and never expire.
@@ -300,9 +300,13 @@ impl Archive {
             }
         }
         complete.sort_by_key(|backup| backup.last.through);
-        let mut seen_selections = BTreeSet::new();
+        let (mut seen_selections, mut whole_selections) = (BTreeSet::new(), BTreeSet::new());
         for Backup { id, last, catalog } in complete.into_iter().rev() {
-            if !seen_selections.insert((catalog.cluster_id, last.chosen))
+            let selection = (catalog.cluster_id, last.chosen);
+            let is_newest_whole =
+                last.left_out.is_empty() && whole_selections.insert(selection.clone());
+            if !seen_selections.insert(selection)
+                && !is_newest_whole
                 && last.through.saturating_sub(last.lead) < before.0
             {
                 expired.push(id);

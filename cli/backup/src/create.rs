@@ -1,5 +1,6 @@
 //! Schedules passes: chooses the backup to append to, the revision of each pass, and the interval.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -7,11 +8,11 @@ use futures::future::try_join_all;
 use quorate_client::Admin;
 use quorate_proto::internal::{Draft, Manifest, TimeSpan};
 use quorate_proto::v1::{self, SavedCatalog};
-use quorate_types::{Reason, Timestamp, chain, stable_hash};
+use quorate_types::{Mode, Reason, Timestamp, chain, stable_hash};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::archive::backup_id_at;
-use crate::cluster::{survey, with_reported_retries, with_retries};
+use crate::cluster::{keyspace_options, survey, with_reported_retries, with_retries};
 use crate::collisions::Collisions;
 use crate::digest_scan::DigestScan;
 use crate::pass::{CONCURRENT_RANGES_MAX, Pass, ReplicaCursors, note_missing_writes, parts};
@@ -21,6 +22,9 @@ use crate::{Archive, Backup, BackupError, Observer};
 const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time for ranges without history to start retaining it.
 const HISTORY_START_DELAY: Duration = Duration::from_millis(500);
+/// Maximum time to wait for stand-ins to hand off the eventual writes that they have acknowledged.
+const HINTS_WAIT_MAX: Duration = Duration::from_secs(10);
+const HINTS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum attempts at a pass when the cluster or the backup changes concurrently.
 const ATTEMPTS_MAX: u32 = 8;
 /// A continuous backup reports its lag when it exceeds this.
@@ -425,6 +429,12 @@ impl BackupWriter<'_> {
         pass: &mut Manifest,
     ) -> Result<(), BackupError> {
         let mut is_unsure = false;
+        for keyspace in &catalog.keyspaces {
+            if keyspace_options(keyspace)?.mode != Mode::Strong {
+                is_unsure = !self.await_hints().await?;
+                break;
+            }
+        }
         for batch in parts(catalog).chunks(CONCURRENT_RANGES_MAX) {
             let requests = batch.iter().map(|(_, read)| {
                 let request = v1::SettleRequest {
@@ -443,6 +453,23 @@ impl BackupWriter<'_> {
             note_missing_writes(pass);
         }
         Ok(())
+    }
+
+    /// Waits until each node has been seen without hints, which no replica may have received yet. Returns whether
+    /// that has happened.
+    async fn await_hints(&self) -> Result<bool, BackupError> {
+        let (deadline, mut done) = (Instant::now() + HINTS_WAIT_MAX, BTreeSet::new());
+        loop {
+            let nodes = with_retries("query the nodes", || self.admin.status()).await?.nodes;
+            done.extend(nodes.iter().filter(|node| node.hints == 0).map(|node| node.id));
+            if nodes.iter().all(|node| done.contains(&node.id)) {
+                return Ok(true);
+            }
+            if Instant::now() >= deadline || nodes.iter().any(|node| !node.reachable) {
+                return Ok(false);
+            }
+            sleep(HINTS_POLL_INTERVAL).await;
+        }
     }
 
     async fn retain_history(&self, request: &v1::KeepHistoryRequest) -> Result<(), BackupError> {
