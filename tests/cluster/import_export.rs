@@ -152,7 +152,9 @@ async fn json_lines_preserve_siblings_and_ttls() {
         let plain = keyspace.expect(0, "get plain -o json").await.json();
         assert!(plain.get("expires_at").is_none(), "{plain}");
         let dir = cluster.dir().join(mode);
-        let exported = keyspace.expect(0, &["export", "--to", dir.to_str().unwrap()]).await;
+        let export = ["export", "--to", dir.to_str().unwrap()];
+        keyspace.expect_stderr(1, &export, "nothing was exported").await;
+        let exported = keyspace.expect(0, &[&export[..], &["--allow-incomplete"]].concat()).await;
         assert!(exported.stderr.contains("s: 2 concurrent value(s)"), "{exported:?}");
         assert!(exported.stderr.contains("long: its time to live"), "{exported:?}");
     }

@@ -158,6 +158,7 @@ impl From<&TransferError> for Exit {
             TransferError::Stopped { source, .. } => Self::from(source),
             TransferError::File { .. }
             | TransferError::KeysNotExportable { .. }
+            | TransferError::ContentNotExportable { .. }
             | TransferError::Incomplete { .. }
             | TransferError::Interrupted => Self::Failed,
         }

@@ -34,11 +34,12 @@ pub fn export_keyspace<'a>(
     keyspace: &'a KeyspaceOptions,
     options: ScanOptions,
     target: Target,
+    allow_incomplete: bool,
     observer: &'a mut dyn Observer,
 ) -> LocalBoxFuture<'a, Result<ExportSummary, TransferError>> {
     Box::pin(async move {
         let rows = rows(client, options, keyspace);
-        let (summary, ()) = export(target, rows, observer).await?;
+        let (summary, ()) = export(target, rows, allow_incomplete, observer).await?;
         Ok(summary)
     })
 }

@@ -40,9 +40,14 @@ pub enum TransferError {
     /// Some keys are not valid file paths, so nothing was exported.
     #[error("{count} key(s) cannot be written as files; nothing was exported")]
     KeysNotExportable { count: u64 },
-    /// Some files or lines failed, and the rest were imported.
-    #[error("{failed} file(s) or line(s) failed; the rest were imported")]
-    Incomplete { failed: u64 },
+    /// Files cannot hold the siblings or expiries of some keys, so nothing was exported.
+    #[error(
+        "{count} key(s) have concurrent values, a TTL or a lease, which a file cannot hold; nothing was exported"
+    )]
+    ContentNotExportable { count: u64 },
+    /// Some files or lines failed.
+    #[error("{failed} file(s) or line(s) failed; {imported} key(s) were imported")]
+    Incomplete { failed: u64, imported: u64 },
     /// A cluster error stopped the transfer.
     #[error("stopped at {name}")]
     Stopped {
@@ -74,6 +79,9 @@ impl TransferError {
             }
             Self::TargetExists { .. } => "export to a path that does not exist yet",
             Self::KeysNotExportable { .. } => "export to a .jsonl file, which supports all keys",
+            Self::ContentNotExportable { .. } => {
+                "export to a .jsonl file, or add --allow-incomplete to write only one value of each key"
+            }
             Self::Stopped { source, .. } if is_final(source) => return None,
             Self::Stopped { .. } | Self::Interrupted => {
                 "run the same command again; keys that are already stored are skipped"

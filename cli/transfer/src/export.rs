@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use quorate_client::ClientError;
 use quorate_types::Revision;
+use quorate_types::config_keys::is_instance_key;
 use tokio::sync::mpsc;
 
 use super::Observer;
@@ -65,7 +66,8 @@ const REPORTED_KEYS_MAX: usize = 100;
 
 type Chunk = Vec<Row>;
 
-/// Writes all rows of a stream into `target`, and finishes it.
+/// Writes all rows of a stream into `target`, and finishes it. Only with `allow_incomplete` may it omit content that
+/// the target cannot hold.
 ///
 /// # Errors
 ///
@@ -74,6 +76,7 @@ type Chunk = Vec<Row>;
 pub async fn export<S: Sink>(
     mut target: S,
     rows: impl Stream<Item = Result<Row, ClientError>>,
+    allow_incomplete: bool,
     observer: &mut dyn Observer,
 ) -> Result<(ExportSummary, S::Output), TransferError> {
     let (chunks, mut receiver) = mpsc::channel::<Chunk>(CHUNKS_AHEAD_MAX);
@@ -84,8 +87,11 @@ pub async fn export<S: Sink>(
             for row in chunk {
                 match target.write(&row)? {
                     Err(reason) => refused.record(&row.key, reason),
-                    Ok(Some(detail)) => left_out.record(&row.key, detail),
-                    Ok(None) => {}
+                    // An import skips the reports of configuration instances.
+                    Ok(Some(detail)) if !is_instance_key(&row.key) => {
+                        left_out.record(&row.key, detail)
+                    }
+                    Ok(_) => {}
                 }
             }
         }
@@ -106,6 +112,9 @@ pub async fn export<S: Sink>(
     summary.left_out = left_out.count;
     if refused.count > 0 {
         return Err(TransferError::KeysNotExportable { count: refused.count });
+    }
+    if left_out.count > 0 && !allow_incomplete {
+        return Err(TransferError::ContentNotExportable { count: left_out.count });
     }
     let done = target.close()?;
     Ok((summary, done))
@@ -200,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn omitted_content_is_reported() {
+    async fn content_is_omitted_only_on_request() {
         let dir = tempfile::tempdir().unwrap();
         let held = |value: &'static [u8], at: Option<u64>| StoredValue {
             value: Bytes::from_static(value),
@@ -222,13 +231,16 @@ mod tests {
         };
         let mut observer = RecordingObserver::default();
         let target = Target::create(&dir.path().join("out"), b"").unwrap();
-        let (summary, ()) = export(target, rows(), &mut observer).await.unwrap();
+        let refused = export(target, rows(), false, &mut RecordingObserver::default()).await;
+        assert!(matches!(refused, Err(TransferError::ContentNotExportable { count: 2 })));
+        let target = Target::create(&dir.path().join("out"), b"").unwrap();
+        let (summary, ()) = export(target, rows(), true, &mut observer).await.unwrap();
         assert_eq!((summary.keys, summary.left_out), (3, 2));
         assert!(observer.0[0].starts_with("goes: left out: "), "{:?}", observer.0);
         assert!(observer.0[1].starts_with("two: left out: "), "{:?}", observer.0);
         let target = Target::create(&dir.path().join("out.jsonl"), b"").unwrap();
         let (summary, ()) =
-            export(target, rows(), &mut RecordingObserver::default()).await.unwrap();
+            export(target, rows(), false, &mut RecordingObserver::default()).await.unwrap();
         assert_eq!((summary.keys, summary.left_out), (3, 0));
     }
 
@@ -239,7 +251,7 @@ mod tests {
         let target = Target::create(&wanted, b"").unwrap();
         let keys: Vec<_> = (0..1000).map(|n| entry(&format!("d{}/{n}", n % 7))).collect();
         let (summary, ()) =
-            export(target, futures::stream::iter(keys), &mut RecordingObserver::default())
+            export(target, futures::stream::iter(keys), false, &mut RecordingObserver::default())
                 .await
                 .unwrap();
         assert_eq!((summary.keys, summary.bytes), (1000, 5000));
@@ -252,7 +264,8 @@ mod tests {
         let target = Target::create(&dir.path().join("out"), b"").unwrap();
         let keys = ["../up", "a", "a/b", "ok"].map(entry);
         let mut observer = RecordingObserver::default();
-        let error = export(target, futures::stream::iter(keys), &mut observer).await.unwrap_err();
+        let error =
+            export(target, futures::stream::iter(keys), false, &mut observer).await.unwrap_err();
         assert!(matches!(error, TransferError::KeysNotExportable { count: 2 }));
         assert!(observer.0[0].starts_with("../up: "), "{:?}", observer.0);
         assert!(observer.0[1].starts_with("a/b: "), "{:?}", observer.0);
@@ -267,6 +280,7 @@ mod tests {
         let result = export(
             target,
             futures::stream::iter([entry("a"), broken]),
+            false,
             &mut RecordingObserver::default(),
         )
         .await;

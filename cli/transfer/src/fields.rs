@@ -117,7 +117,11 @@ pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     let typed = typed(fields.counter, elements, map(fields.map, fields.map_base64)?)?;
     let siblings = fields.siblings.unwrap_or_default();
     let expiring = fields.expiring.unwrap_or_default();
-    let has_value = fields.value.is_some() || fields.value_base64.is_some();
+    // A scan repeats a counter's sum as its value.
+    let sum = fields.counter.map(|sum| format!("\"{sum}\""));
+    let is_sum = |json: &RawValue| Some(json.get()) == sum.as_deref();
+    let has_value =
+        fields.value.as_deref().is_some_and(|it| !is_sum(it)) || fields.value_base64.is_some();
     let content = match typed {
         Some(typed) if !has_value && siblings.is_empty() => {
             with_expiries(typed, fields.expires_at, expiring)?
@@ -333,6 +337,7 @@ mod tests {
         let line = br#"{"context":null,"counter":-5,"key":"c","siblings":[]}"#;
         let counter = Content::Typed(TypedValue::Counter(-5));
         assert_eq!(parse(line).unwrap().content, counter);
+        assert_eq!(parse(br#"{"key":"c","value":"-5","counter":-5}"#).unwrap().content, counter);
     }
 
     #[test]

@@ -209,7 +209,10 @@ fn final_result(
     match fatal_error {
         Some(error) => Err(error),
         None if summary.interrupted => Err(TransferError::Interrupted),
-        None if summary.failed > 0 => Err(TransferError::Incomplete { failed: summary.failed }),
+        None if summary.failed > 0 => Err(TransferError::Incomplete {
+            failed: summary.failed,
+            imported: summary.written + summary.unchanged,
+        }),
         None => Ok(()),
     }
 }
@@ -552,6 +555,7 @@ mod tests {
         let consul = r#"[{"key":"a/","value":null},{"key":"a/b","value":""},{"key":"c/","flags":0,"value":"dg=="}]"#;
         for (name, text, expected) in [
             ("consul.json", consul, &["a/b", "c/"][..]),
+            ("list.json", r#"[{"key":"a/","value":""}]"#, &["a/"]),
             ("own.jsonl", r#"{"key":"a/","value":""}"#, &["a/"]),
         ] {
             let (path, store) = (dir.path().join(name), Memory::default());

@@ -66,7 +66,8 @@ impl InitialValues {
             scan,
             only_key: watch.key.clone(),
             skipped_key: position.last_key,
-            revision: page.at,
+            // Without history, a single page is read at the newest state.
+            revision: if page.at.is_none() { page.receipt.revision } else { page.at },
             page: Some(page),
         })
     }

@@ -57,8 +57,8 @@ A table needs a header row. Without --key-field, the key is in its column `key`;
 column is `value`, that is stored as it is.
 
 The output of `consul kv export` and `etcdctl get -w json` is recognized by its content. Flags,
-leases, revisions and Consul's directory keys are not imported. An etcd snapshot, which may be in a
-.zip, keeps its leases and revisions, and is imported into the keyspace `etcd`.
+revisions, leased keys and Consul's directory keys are not imported. An etcd snapshot, which may be in
+a .zip, keeps its leases and revisions, and is imported into the keyspace `etcd`.
 
 Any file may be compressed with gzip, or come from a pipe. It is then copied to $TMPDIR first.")]
 pub(in crate::cli) struct ImportArgs {
@@ -105,8 +105,9 @@ revision, except in eventual keyspaces, which have no revisions. The export gets
 only once it is complete.
 
 JSON Lines preserves TTLs, concurrent values, counters, sets and maps, and `quorate import`
-restores them. In a directory, each file holds one value, and anything omitted is reported. Neither
-format includes keyspace options, history or leases: leased keys are imported as permanent keys.")]
+restores them. A leased value expires when its lease would without a renewal. In a directory, each
+file holds one permanent value, so other keys fail the export. Neither format includes keyspace
+options or history.")]
 pub(in crate::cli) struct ExportArgs {
     /// Key prefix [default: all keys]
     prefix: Option<OsString>,
@@ -116,6 +117,9 @@ pub(in crate::cli) struct ExportArgs {
     /// Read at this revision instead of the latest
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
+    /// In a directory, omit concurrent values, TTLs and leases instead of failing
+    #[arg(long)]
+    allow_incomplete: bool,
     #[command(flatten)]
     level: LevelArgs,
 }
@@ -308,7 +312,14 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
         }
     }
     let mut progress = Progress::show(None);
-    let exporting = transfer::export_keyspace(&client, &keyspace, options, target, &mut progress);
+    let exporting = transfer::export_keyspace(
+        &client,
+        &keyspace,
+        options,
+        target,
+        args.allow_incomplete,
+        &mut progress,
+    );
     let exported = tokio::select! {
         exported = exporting => exported,
         () = signals.next() => Err(TransferError::Interrupted),

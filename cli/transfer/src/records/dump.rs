@@ -2,6 +2,7 @@
 //!
 //! A dump is read twice, one entry at a time, so that an invalid or truncated one imports nothing.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use base64::Engine;
@@ -18,6 +19,10 @@ use crate::input::{Input, Text};
 
 /// The members of etcd's `RangeResponse`.
 const ETCD_MEMBERS: [&str; 4] = ["header", "kvs", "more", "count"];
+
+/// The fields of Consul's entries that an import ignores, in lower case.
+const CONSUL_METADATA: [&str; 6] =
+    ["namespace", "partition", "session", "lockindex", "createindex", "modifyindex"];
 
 /// The program that wrote a dump.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,6 +60,8 @@ struct ConsulEntry {
     /// Required, or else a list of other records would erase the stored values.
     #[serde(alias = "Value", deserialize_with = "Option::deserialize")]
     value: Option<String>,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
 }
 
 /// etcd omits empty values and zeros. Its JSON gateway writes numbers as strings.
@@ -62,15 +69,24 @@ struct ConsulEntry {
 struct EtcdEntry {
     key: String,
     value: Option<String>,
-    lease: Option<IgnoredAny>,
+    lease: Option<serde_json::Value>,
 }
 
 /// One key of a dump.
 struct Entry {
     key: Bytes,
     value: Bytes,
-    /// Whether it has Consul's flags or an etcd lease, which are not imported.
-    has_metadata: bool,
+    /// Consul's flags, which are not imported. Only they identify a list as Consul's.
+    flags: Option<u64>,
+    /// Whether it has an etcd lease. A dump lacks the lease's TTL, so the key would never be deleted.
+    is_leased: bool,
+}
+
+/// What the validation of a dump has found.
+struct Findings {
+    /// What the user should know.
+    notices: Vec<String>,
+    is_from_consul: bool,
 }
 
 fn decode(field: &str, text: &str) -> io::Result<Bytes> {
@@ -154,28 +170,43 @@ impl DumpReader {
     fn read_entry(&mut self) -> io::Result<Entry> {
         Ok(match self.format {
             Format::Consul => {
-                let ConsulEntry { key, flags, value } = self.stream.value()?;
+                let ConsulEntry { key, flags, value, others } = self.stream.value()?;
+                let is_metadata = |name: &str| {
+                    flags.is_some() && CONSUL_METADATA.contains(&&*name.to_lowercase())
+                };
+                if let Some(name) = others.keys().find(|name| !is_metadata(name)) {
+                    return Err(malformed(format!(
+                        "unknown field `{name:.40}`; a list has only `key` and `value`. For expiries or whole \
+                         records, use a .jsonl file"
+                    )));
+                }
                 let encoding = self.value_encoding.or(flags.map(|_| ValueEncoding::Base64));
                 let value = list_value(value.unwrap_or_default(), encoding)?;
-                Entry { key: key.into(), value, has_metadata: flags.is_some_and(|it| it != 0) }
+                Entry { key: key.into(), value, flags, is_leased: false }
             }
             Format::Etcd => {
                 let EtcdEntry { key, value, lease } = self.stream.value()?;
                 let key = decode("key", &key)?;
                 let value = decode("value", &value.unwrap_or_default())?;
-                Entry { key, value, has_metadata: lease.is_some() }
+                Entry {
+                    key,
+                    value,
+                    flags: None,
+                    is_leased: lease.is_some_and(|id| id != 0 && id != "0"),
+                }
             }
         })
     }
 }
 
-/// Reads all of a dump, and returns what the user should know about it.
-fn validate(text: Text, format: Format, options: &RecordOptions) -> io::Result<Vec<String>> {
+/// Reads all of a dump.
+fn validate(text: Text, format: Format, options: &RecordOptions) -> io::Result<Findings> {
     let mut reader = DumpReader::start(text, format, options)?;
-    let (mut has_values, mut with_metadata) = (false, 0_u64);
+    let (mut has_values, mut is_from_consul, mut with_metadata) = (false, false, 0_u64);
     while let Some(entry) = reader.next_entry()? {
         has_values |= !entry.value.is_empty();
-        with_metadata += u64::from(entry.has_metadata);
+        is_from_consul |= entry.flags.is_some();
+        with_metadata += u64::from(entry.is_leased || entry.flags.is_some_and(|it| it != 0));
     }
     // The import would replace the stored values with empty ones.
     if format == Format::Etcd && reader.number > 0 && !has_values {
@@ -185,7 +216,9 @@ fn validate(text: Text, format: Format, options: &RecordOptions) -> io::Result<V
     if with_metadata > 0 {
         notices.push(match format {
             Format::Consul => format!("the flags of {with_metadata} key(s) are not imported"),
-            Format::Etcd => format!("{with_metadata} key(s) with a lease become permanent keys"),
+            Format::Etcd => {
+                format!("{with_metadata} key(s) with a lease are skipped; a snapshot keeps leases")
+            }
         });
     }
     if reader.has_more {
@@ -194,7 +227,7 @@ fn validate(text: Text, format: Format, options: &RecordOptions) -> io::Result<V
     if format == Format::Etcd {
         notices.push("etcd clients do not see these keys; for them, import a snapshot".to_owned());
     }
-    Ok(notices)
+    Ok(Findings { notices, is_from_consul })
 }
 
 /// Opens and validates a dump.
@@ -211,13 +244,21 @@ pub(super) fn open(
     if options.key_field.is_some() || options.has_table_options() {
         return Err(invalid(path, "options for records need a .jsonl, .ndjson, .csv or .tsv file"));
     }
-    let refuse =
-        |error| invalid(path, format!("invalid output of `{}`: {error}", format.command()));
-    let notices = validate(input.text()?, format, options).map_err(refuse)?;
+    let refuse = |error| {
+        let expected = match options.value_encoding {
+            Some(_) => "list of keys and values".to_owned(),
+            None => format!("output of `{}`", format.command()),
+        };
+        invalid(path, format!("invalid {expected}: {error}"))
+    };
+    let Findings { notices, is_from_consul } =
+        validate(input.text()?, format, options).map_err(refuse)?;
     let mut remaining = Some(DumpReader::start(input.text()?, format, options).map_err(refuse)?);
     let records = std::iter::from_fn(move || {
         let mut reader = remaining.take()?;
-        let entry = reader.next_entry().transpose()?.map_err(read_error);
+        let mut entries = std::iter::from_fn(|| reader.next_entry().transpose());
+        let entry =
+            entries.find(|entry| !entry.as_ref().is_ok_and(|it| it.is_leased))?.map_err(read_error);
         let parsed =
             entry.map(|it| ParsedLine { key: it.key, content: it.value.into(), left_out: 0 });
         let line = reader.number;
@@ -228,7 +269,7 @@ pub(super) fn open(
         records: Box::new(records),
         notices,
         unit: "entry",
-        has_directory_keys: format == Format::Consul,
+        has_directory_keys: is_from_consul,
     })
 }
 
@@ -246,7 +287,8 @@ mod tests {
 "#;
     const ETCD: &str = r#"{"header":{"cluster_id":14841639068965178418,"revision":3},
 "kvs":[{"key":"YXBwLw==","create_revision":2,"mod_revision":2,"version":1},
-{"key":"YXBwLyLDtlxdLA==","version":1,"value":"/wA=","lease":7}],"more":true,"count":3}
+{"key":"YXBwLyLDtlxdLA==","version":1,"value":"/wA=","lease":0},
+{"key":"bG9jaw==","value":"dg==","lease":7}],"more":true,"count":4}
 "#;
 
     fn read(content: impl AsRef<[u8]>) -> Result<(Vec<ParsedLine>, String), String> {
@@ -312,6 +354,15 @@ mod tests {
         }
         let error = read_as(list.replace("ZERO", "a b"), Some(ValueEncoding::Base64)).unwrap_err();
         assert!(error.contains("entry 1: `value` is not base64"), "{error}");
+    }
+
+    #[test]
+    fn a_plain_list_has_no_other_fields() {
+        for entry in [r#""ttl":5"#, r#""namespace":"n""#, r#""flags":0,"ttl":5"#] {
+            let list = format!(r#"[{{"key":"a","value":"v",{entry}}}]"#);
+            let error = read_as(list, Some(ValueEncoding::Text)).unwrap_err();
+            assert!(error.contains("entry 1: unknown field"), "{error}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ mod table;
 mod tests;
 
 use std::collections::HashSet;
-use std::io;
+use std::io::{self, BufRead};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -132,11 +132,14 @@ pub(super) fn invalid(path: &Path, problem: impl Into<String>) -> TransferError 
 }
 
 fn read_error(error: io::Error) -> LineError {
-    LineError::Field(error.to_string())
+    LineError::Field(format!("{error}; the rest of the file was not read"))
 }
 
 fn json_lines(input: &Input, key_field: Option<String>) -> Result<Records, TransferError> {
-    let mut reader = Some(input.text()?);
+    let mut text = input.text()?;
+    // An unknown encoding concerns the whole file, not its first line.
+    text.fill_buf().map_err(|error| invalid(input.name(), error.to_string()))?;
+    let mut reader = Some(text);
     let lines = std::iter::from_fn(move || match jsonl::read_line(reader.as_mut()?) {
         Ok(line) => line.map(|line| line.text),
         Err(error) => reader.take().map(|_| Err(read_error(error))),

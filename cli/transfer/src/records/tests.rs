@@ -127,3 +127,11 @@ fn stray_quotes_do_not_merge_rows() {
         assert_eq!(read("a.tsv", text, &quoting(true)).unwrap().len(), 1);
     }
 }
+
+#[test]
+fn lines_in_utf_16_without_a_mark_are_refused_as_a_whole() {
+    let units = r#"{"key":"k","value":"v"}"#.encode_utf16();
+    let content = Vec::from_iter(units.flat_map(u16::to_le_bytes));
+    let error = read("a.jsonl", content, &RecordOptions::default()).unwrap_err();
+    assert!(error.starts_with("nothing was imported") && error.contains("UTF-16"), "{error}");
+}
