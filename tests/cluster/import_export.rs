@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use quorate_client::WriteOptions;
+
 use crate::cli::CommandOutput;
 use crate::files::{read_tree, write};
 use crate::harness::{Cluster, read_at, signal, wait_until};
@@ -254,4 +256,28 @@ async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
         assert_eq!(minutes_left(&source), expected, "{conflict}");
         assert_eq!(minutes_left(&copy), expected, "{conflict}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leased_value_is_exported_with_the_end_of_its_lease() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let lease = client.grant_lease(Duration::from_secs(600), None).await.unwrap().id;
+    let leased = WriteOptions { lease: Some(lease), ..WriteOptions::default() };
+    let held = client.put_with("k/lock", "held", leased).await.unwrap().revision.0;
+    client.put("k/plain", "v").await.unwrap();
+    // For each key, the minutes from the put to its expiry, rounded.
+    let minutes = async |name: &str, options: &str| {
+        let file = cluster.dir().join(format!("{name}.jsonl"));
+        cluster.expect(0, &format!("export k/ --to {} {options}", file.display())).await;
+        let text = std::fs::read_to_string(file).unwrap();
+        let lines = text.lines().map(|line| line.parse::<serde_json::Value>().unwrap());
+        let minutes = |at: u64| (at + 30_000_000 - held) / 60_000_000;
+        Vec::from_iter(lines.map(|line| line["expires_at"].as_u64().map(minutes)))
+    };
+    assert_eq!(minutes("committed", "").await, [Some(10), None]);
+    assert_eq!(minutes("eventual", "--level eventual:one").await, [Some(10), None]);
+    client.revoke_lease(lease).await.unwrap();
+    let past = minutes("past", &format!("--at {held}")).await;
+    assert!(matches!(past[..], [Some(0..10)]), "{past:?}");
 }

@@ -1,10 +1,14 @@
 //! Reads the full content of keys for an export. A scan returns one value per key, so keys with siblings, and
-//! counters, sets and maps, need an additional get.
+//! counters, sets and maps, need an additional get. A leased value gets the expiry of its lease, which nothing renews in
+//! a copy.
 
-use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use quorate_client::{Client, ClientError, Entry, Got, Pipeline, ReadOptions, ScanOptions};
-use quorate_types::{ConflictPolicy, KeyspaceOptions, Ladder, Level, Mode};
+use quorate_cluster::environment::{Clock, SystemClock};
+use quorate_types::causal::Dot;
+use quorate_types::{
+    ConflictPolicy, KeyspaceOptions, Ladder, LeaseId, Level, Mode, Reason, Timestamp,
+};
 
 use super::content::{Content, StoredValue};
 use super::export::Row;
@@ -19,7 +23,7 @@ pub(super) const EVENTUAL_LEVEL: Level = Level::Eventual {
     ack: quorate_types::Ack::Disk,
 };
 
-/// The keys for which a scan does not return the full content.
+/// The keys for which a scan does not return the full content, besides those with a lease.
 #[derive(Clone, Copy, Debug)]
 enum IncompleteKeys {
     None,
@@ -31,8 +35,8 @@ enum IncompleteKeys {
 impl IncompleteKeys {
     fn contains(self, entry: &Entry) -> bool {
         match self {
-            Self::None => false,
-            Self::Counted => entry.siblings > 0,
+            Self::None => entry.lease.is_some(),
+            Self::Counted => entry.lease.is_some() || entry.siblings > 0,
             Self::All => true,
         }
     }
@@ -69,7 +73,7 @@ pub fn rows(
             let get = incomplete.contains(&entry).then(|| (pipeline.clone(), read.clone()));
             async move {
                 match get {
-                    Some((pipeline, read)) => read_full_row(&pipeline, entry.key, read).await,
+                    Some((pipeline, read)) => read_full_row(&pipeline, entry, read).await,
                     None => Ok(Some(row(entry))),
                 }
             }
@@ -102,16 +106,41 @@ fn stored_value(entry: Entry) -> StoredValue {
 
 async fn read_full_row(
     pipeline: &Pipeline,
-    key: Bytes,
+    Entry { key, lease, .. }: Entry,
     read: ReadOptions,
 ) -> Result<Option<Row>, ClientError> {
-    let response = pipeline.get_with(key.clone(), read).await?;
+    let mut response = pipeline.get_with(key.clone(), read).await?;
+    if let Some(lease) = lease {
+        for value in response.entry.iter_mut().chain(&mut response.siblings) {
+            // The log's values have no dot, or one that does not parse. Only they can have a lease of this cluster.
+            let end = match value.dot.parse::<Dot>() {
+                Ok(dot) if dot.actor.writes_leased_copies() => {
+                    lease_end(pipeline, LeaseId::LINKED).await?
+                }
+                Ok(_) => continue,
+                Err(_) => lease_end(pipeline, lease).await?,
+            };
+            value.expires_at = Some(value.expires_at.map_or(end, |own| own.min(end)));
+        }
+    }
     let revision = response.entry.as_ref().map(|entry| entry.revision);
     Ok(content(response).map(|content| Row {
         key,
         content,
         revision: revision.unwrap_or_default(),
     }))
+}
+
+/// When a lease ends without a renewal. That is now if it has ended, or if it belongs to a linked cluster.
+async fn lease_end(client: &Client, lease: LeaseId) -> Result<Timestamp, ClientError> {
+    if lease == LeaseId::LINKED {
+        return Ok(SystemClock.now());
+    }
+    match client.lease(lease, false).await {
+        Ok(shown) => Ok(SystemClock.now().saturating_add(shown.remaining)),
+        Err(error) if error.reason() == Some(Reason::LeaseNotFound) => Ok(SystemClock.now()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Extracts the full content from a get response, or `None` if the key does not exist.

@@ -2,6 +2,7 @@
 
 pub(crate) mod key_view;
 pub(crate) mod row;
+pub(crate) mod row_lease;
 pub(crate) mod session;
 pub(crate) mod session_expiry;
 pub(crate) mod typed;

@@ -9,6 +9,7 @@ use quorate_types::causal::KeyState;
 
 use super::fallback_name;
 use crate::causality::row::without_contents;
+use crate::causality::row_lease::RowLeases;
 use crate::causality::session::describe_missing;
 use crate::eventual::EventualPath;
 use crate::request::consistency;
@@ -38,8 +39,12 @@ impl EventualPath {
             let done = self.eventual_store.scan(page).await;
             let done = done.map_err(|error| self.router.convert_read_error(error, range.id))?;
             let mut entries = Vec::with_capacity(done.rows.len());
+            let group = self.node.group(range.id);
+            let leases = RowLeases::new(scan.keyspace, group.as_deref());
             for (key, state) in &done.rows {
-                entries.extend(self.eventual_row(scan, range, key, state)?);
+                let lease = leases.of_values(key, state.live())?;
+                let row = self.eventual_row(scan, range, key, state)?;
+                entries.extend(row.map(|row| v1::KeyValue { lease, ..row }));
             }
             // Merging replicas with different keys can yield more rows than each was asked for.
             let has_more = scan.truncate(&mut entries, limit) || done.resume.is_some();

@@ -13,6 +13,7 @@ use quorate_types::{
 };
 
 use crate::causality::row::{committed_key_row, committed_row};
+use crate::causality::row_lease::RowLeases;
 use crate::causality::session::{Observed, ReadRequirement, Session, consistency_of};
 use crate::request::budget::PageBudget;
 use crate::request::context::Context;
@@ -293,8 +294,11 @@ impl StrongPath {
             let reader =
                 read.reader(group, scan.keyspace.options.conflict, scan.level, scan.session);
             let mut entries = Vec::with_capacity(page.rows.len());
+            let leases = RowLeases::new(scan.keyspace, Some(group));
             for (key, version) in page.rows {
-                entries.extend(scan.committed_row(&key, version, &reader)?);
+                let lease = leases.of_version(&key, &version)?;
+                let row = scan.committed_row(&key, version, &reader)?;
+                entries.extend(row.map(|row| v1::KeyValue { lease, ..row }));
             }
             match page.resume {
                 Some(resume) if entries.is_empty() && bounds.reverse => request.end = resume,

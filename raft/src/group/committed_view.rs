@@ -111,6 +111,11 @@ impl Group {
         Ok(machine.leases().lease_at(key, at))
     }
 
+    /// Whether [`Group::lease_at`] can find a lease for any version that has been read before this call.
+    pub fn has_leased_versions(&self) -> bool {
+        self.shared.machine.lock().leases().has_leased_versions()
+    }
+
     /// Returns those of `dots` that the log has not absorbed, as applied on this replica: for `key`, or for
     /// the whole range if `key` is `None`.
     pub fn uncommitted(&self, key: Option<&[u8]>, dots: &Dots) -> Dots {

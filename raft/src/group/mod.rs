@@ -658,8 +658,8 @@ impl Group {
         machine.leases().keys_of(name).cloned().collect()
     }
 
-    /// The lease that a version of a key was attached to. For a version that is older than this replica's
-    /// lease history, the key's current lease.
+    /// The lease that a version of a key was attached to. For a version that is older than the range's
+    /// lease history, a later one.
     pub fn lease_at(&self, key: &Bytes, revision: Revision) -> Option<LeaseId> {
         self.shared.machine.lock().leases().lease_at(key, revision)
     }

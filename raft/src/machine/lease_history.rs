@@ -184,6 +184,11 @@ impl Leases {
         }
     }
 
+    /// Whether any version in the history may have a lease.
+    pub(crate) fn has_leased_versions(&self) -> bool {
+        self.has_attached_keys() || !self.past.before.is_empty()
+    }
+
     /// The history's limit has not affected the states from this revision on.
     pub(crate) fn history_floor(&self) -> Revision {
         self.past.floor
@@ -212,12 +217,11 @@ mod tests {
     const KEY: Bytes = Bytes::from_static(b"\0\0\0\x09lock");
 
     /// Applies commands, and returns the revision of the last one.
-    fn apply(machine: &mut Machine, operations: Vec<Operation>) -> Revision {
-        let mut store = PlainStore::default();
+    fn apply(machine: &mut Machine, keys: &mut PlainStore, operations: Vec<Operation>) -> Revision {
         for operation in operations {
             let command =
                 Command { operation: Some(operation), proposed: 100, ..Command::default() };
-            machine.apply(command, &mut store).unwrap();
+            machine.apply(command, keys).unwrap();
         }
         machine.last_revision()
     }
@@ -234,10 +238,12 @@ mod tests {
     #[test]
     fn ended_lock_keeps_its_lease_through_a_restart_and_a_split_until_it_is_collected() {
         let (mut machine, mut stored) = (Machine::default(), BTreeMap::new());
+        let keys = &mut PlainStore::default();
         let grant = LeaseGrant { id: 5, ttl: 3_000_000, ..LeaseGrant::default() };
         let put = Write { key: KEY, lease: 5, ..Write::default() };
-        let held = apply(&mut machine, vec![Operation::LeaseGrant(grant), Operation::Put(put)]);
-        let ended = apply(&mut machine, vec![Operation::LeaseRevoke(LeaseRevoke { id: 5 })]);
+        let held =
+            apply(&mut machine, keys, vec![Operation::LeaseGrant(grant), Operation::Put(put)]);
+        let ended = apply(&mut machine, keys, vec![Operation::LeaseRevoke(LeaseRevoke { id: 5 })]);
         let records = |stored: &BTreeMap<Bytes, Bytes>| {
             stored.keys().filter_map(HistoryRecord::parse).count()
         };
@@ -245,16 +251,17 @@ mod tests {
         assert_eq!(records(&stored), 0, "the previous release would never remove them");
 
         let options = RangeOptions { stores_lease_history: true, ..machine.options().clone() };
-        apply(&mut machine, vec![Operation::Options(options)]);
+        apply(&mut machine, keys, vec![Operation::Options(options)]);
         store(&mut machine, &mut stored);
         let successor = Heir { start: KEY.slice(..4), ..Heir::default() };
         let inherited = successor_meta(&Vec::from_iter(stored.clone()), &successor).unwrap();
         let mut machine = Machine::restore(inherited).unwrap();
+        assert_eq!(machine.leases().lease_of(&KEY), None);
         assert_eq!(machine.leases().lease_at(&KEY, held), Some(LeaseId(5)));
         let leases = machine.leases().saved(0, 0);
         assert_eq!(Vec::from_iter(leases.iter().map(|it| (it.id, it.ended))), [(5, ended.0)]);
 
-        apply(&mut machine, vec![Operation::CollectBelow(ended.0)]);
+        apply(&mut machine, keys, vec![Operation::CollectBelow(ended.0)]);
         store(&mut machine, &mut stored);
         assert_eq!(records(&stored), 0);
     }

@@ -98,6 +98,10 @@ impl Leases {
         self.keys.get(&name).map_or(0, BTreeSet::len)
     }
 
+    pub(super) fn has_attached_keys(&self) -> bool {
+        !self.attached.is_empty()
+    }
+
     /// The lease that a key is attached to.
     pub fn lease_of(&self, key: &[u8]) -> Option<LeaseKey> {
         self.attached.get(key).copied()
