@@ -135,6 +135,39 @@ async fn instances_take_turns_to_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rendered_files_are_checked_debounced_and_restored() {
+    let cluster = Cluster::start(1).await;
+    let (client, out) = (cluster.client(), cluster.dir().join("out"));
+    client.put("app/base/v", "bad").await.unwrap();
+    write(&cluster, "t.j2", "{{ get('app/v') }}\n");
+    write(&cluster, "check", "! grep -q bad \"$1\"");
+    let line = "render t.j2 out --prefix app --layers base --check ./check\t{}";
+    let (cli, words) = (cluster.cli().in_dir(cluster.dir()), Vec::from_iter(line.split(' ')));
+    cli.expect_stderr(1, &words, "the check failed").await;
+    cli.expect_stderr(2, "render t.j2 out --check true", "needs {}").await;
+    assert!(!out.exists());
+
+    client.put("app/base/v", "first").await.unwrap();
+    let render = spawn(&cluster, &format!("{line} --debounce 3s --on-change"), "cat out >> loads");
+    wait_for_reports(&cluster, 1, |report| report.healthy && report.layers == ["base"]).await;
+    for number in 1..=40 {
+        client.put("app/base/v", format!("v{number}")).await.unwrap();
+    }
+    wait_for(&cluster, "loads", "v40").await;
+    let loads = read(&cluster, "loads");
+    assert!(loads.matches('v').count() <= 2, "{loads}");
+
+    client.put("app/base/v", "bad").await.unwrap();
+    wait_for_reports(&cluster, 1, |report| report.detail.contains("check")).await;
+    assert_eq!((read(&cluster, "out"), read(&cluster, "loads")), ("v40".to_owned(), loads));
+    fs::remove_file(&out).unwrap();
+    wait_for(&cluster, "out", "v40").await;
+    stop(render).await;
+    let names = fs::read_dir(cluster.dir()).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.filter(|name| name.to_string_lossy().starts_with(".check")).count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_reloads_are_remembered_and_reverted() {
     let cluster = Cluster::start(1).await;
     cluster.expect(0, "put app/v good").await;

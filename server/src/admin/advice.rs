@@ -432,25 +432,51 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
     let mut remedies: Vec<(&str, String)> = Vec::new();
     for kind in &node.alarms {
         let remedy = match kind.as_str() {
-            "clock" => ("Synchronize the machine's clock and keep it synchronized:", "timedatectl set-ntp true".to_owned()),
-            "replicas-differ" if !cluster.are_all_reachable() => ("Start the unreachable nodes first: only a majority can rebuild the diverged replica.", String::new()),
-            "replicas-differ" => ("If all keyspaces have at least three replicas, restart the diverged node with an empty data directory, --join, and a --peer option for another node.", String::new()),
+            "clock" => (
+                "Synchronize the machine's clock and keep it synchronized:",
+                "timedatectl set-ntp true".to_owned(),
+            ),
+            "replicas-differ" if !cluster.are_all_reachable() => (
+                "Start the unreachable nodes first: only a majority can rebuild the diverged replica.",
+                String::new(),
+            ),
+            "replicas-differ" => (
+                "If all keyspaces have at least three replicas, restart the diverged node with an empty data directory, --join, and a --peer option for another node.",
+                String::new(),
+            ),
             "stopped-replica" => cluster.for_lost_data(NodeId(id)),
-            "certificate-expired" => ("Renew the CA if it has expired, issue a certificate for all names of the node, and copy it to the node, which reloads it:", format!("quorate cert create-node {host} --overwrite")),
+            "certificate-expired" => (
+                "Renew the CA if it has expired, issue a certificate for all names of the node, and copy it to the node, which reloads it:",
+                format!("quorate cert create-node {host} --overwrite"),
+            ),
             "disk-full" => {
                 remedies.extend(cluster.for_full_disk(node));
                 continue;
             }
-            "secret-key" => ("Add the missing key to the node's --secret-keys file. To compare the nodes' keys:", "quorate config secret keys".to_owned()),
-            "disk-stalled" => ("Check the node's disk. Other nodes serve its requests in the meantime:", "iostat -x 1".to_owned()),
-            "task-failing" if node.trouble.contains(&format!("{} keeps failing", Task::Link(0))) => {
+            "secret-key" => (
+                "Add the missing key to the node's --secret-keys file. To compare the nodes' keys:",
+                "quorate config secret keys".to_owned(),
+            ),
+            "disk-stalled" => (
+                "Check the node's disk. Other nodes serve its requests in the meantime:",
+                "iostat -x 1".to_owned(),
+            ),
+            "task-failing"
+                if node.trouble.contains(&format!("{} keeps failing", Task::Link(0))) =>
+            {
                 if node.trouble.contains(FINISH_UPGRADE) {
                     remedies.push(("The link's other cluster is too old. Upgrade its nodes, then run this there:", FINISH_UPGRADE.to_owned()));
                 }
-                remedies.push(("Remove the cause that the link reports, and check that it follows again:", "quorate link list".to_owned()));
+                remedies.push((
+                    "Remove the cause that the link reports, and check that it follows again:",
+                    "quorate link list".to_owned(),
+                ));
                 continue;
             }
-            "range-stalled" | "task-failing" => ("Check the replicas of the range, then the node's log:", "quorate ranges".to_owned()),
+            "range-stalled" | "task-failing" => (
+                "Check the replicas of the range, then the node's log:",
+                "quorate ranges".to_owned(),
+            ),
             _ => continue,
         };
         remedies.push(remedy);

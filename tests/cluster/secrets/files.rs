@@ -95,6 +95,29 @@ async fn references_exports_and_imports_store_no_plain_secret() {
 }
 
 #[tokio::test]
+async fn comparisons_histories_and_copies_expose_no_secret() {
+    let (cluster, _keys) = start(1).await;
+    let shell = Shell::new(&cluster);
+    shell.run(0, "config secret mark app/prod/key").await;
+    shell.write("a.yaml", &format!("base: {{key: none}}\nprod: {{key: {SECRET}}}\n"));
+    shell.run(0, "config apply app a.yaml").await;
+    for line in [
+        "config diff app --layers base --to-layers base,prod",
+        "config diff app/prod --to app/base --output json",
+        "config history app prod/key",
+        "config history app prod/key --output json",
+    ] {
+        shell.says(0, line, "secret").await;
+        assert!(shell.run(0, &format!("{line} --reveal")).await.text().contains(SECRET), "{line}");
+    }
+    shell.says(2, "mv app/ other/", "not marked").await;
+    shell.run(0, "config secret mark other/prod/").await;
+    shell.says(0, "mv app/ other/", "moved 2").await;
+    assert_eq!(shell.run(0, "get other/prod/key").await.text(), SECRET);
+    assert_eq!(files_with(cluster.dir(), SECRET), "");
+}
+
+#[tokio::test]
 async fn a_new_rendered_file_is_private_if_it_may_hold_a_secret() {
     let (mut cluster, _keys) = start(1).await;
     let shell = Shell::new(&cluster);
