@@ -10,13 +10,16 @@ use super::source::{Key, Keyspace, Source, start_target};
 use super::states::{LEASE, State, TTL};
 use crate::harness::{Cluster, READY_TIMEOUT, retry};
 
-/// How much later than its original an imported key may expire: an import sends what is left of the TTL.
+/// How much later than its original an imported or copied key may expire: both send what is left of the TTL.
 const IMPORT_DELAY_MAX: Duration = Duration::from_secs(60);
 const LOG_MODES: &[Mode] = &[Mode::Strong, Mode::Mixed];
 
 cases! {
     /// A way to copy keys. They run in this order on one source, which must keep its keys.
     enum Copier {
+        Cp,
+        /// It moves a prefix with a copy of the key.
+        Mv,
         ExportAndImport,
         Restore,
         /// It restarts the source.
@@ -157,6 +160,8 @@ impl Copier {
 
     async fn copy(self, source: &mut Source) -> Copied {
         match self {
+            Self::Cp => copy_within(source, "cp").await,
+            Self::Mv => copy_within(source, "mv").await,
             Self::ExportAndImport => export_and_import(source).await,
             Self::Restore => {
                 let backups = source.path("latest");
@@ -177,6 +182,54 @@ impl Copier {
             Self::BidirectionalLink => link(source, &[Mode::Mixed, Mode::Eventual]).await,
         }
     }
+}
+
+/// Runs `cp` or `mv` for each key. What a transaction cannot write must be refused with the cause.
+async fn copy_within(source: &Source, command: &str) -> Copied {
+    let (mut keys, mut absent) = (Vec::new(), Vec::new());
+    for key in &source.keys {
+        let (cli, name) = (source.cluster.keyspace(&key.keyspace), &key.name);
+        let renamed = |name: String| {
+            let mut renamed = key.clone();
+            renamed.name = name;
+            renamed
+        };
+        let (staged, copy) = (format!("{name}.staged/"), format!("{name}.{command}/"));
+        let cause = match key.state {
+            _ if key.mode == Mode::Eventual => Some("eventual"),
+            State::Siblings => Some("has siblings"),
+            State::Counter | State::Set | State::ExpiringSet | State::Map => {
+                Some("counter, set or map")
+            }
+            State::Secret => {
+                cli.expect_stderr(2, &[command, name, "unmarked"], "is a secret").await;
+                absent.push(renamed("unmarked".to_owned()));
+                None
+            }
+            State::Plain
+            | State::Binary
+            | State::Empty
+            | State::Large
+            | State::HiddenLoser
+            | State::Expiring
+            | State::Touched
+            | State::Leased => None,
+        };
+        if let Some(cause) = cause {
+            cli.expect_failure(&format!("{command} {name} {copy}k"), cause).await;
+            absent.push(renamed(format!("{copy}k")));
+            continue;
+        }
+        if command == "mv" {
+            cli.run_all(&[&format!("cp {name} {staged}k"), &format!("mv {staged} {copy}")]).await;
+            absent.push(renamed(format!("{staged}k")));
+        } else {
+            cli.expect(0, &format!("cp {name} {copy}k")).await;
+        }
+        keys.push(renamed(format!("{copy}k")));
+    }
+    let (lease_end, expiry_delay) = (LeaseEnd::SourceLease, IMPORT_DELAY_MAX);
+    Copied { cluster: None, keys, absent, lease_end, expiry_delay, is_asynchronous: false }
 }
 
 async fn export_and_import(source: &Source) -> Copied {
