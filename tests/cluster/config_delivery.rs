@@ -66,6 +66,29 @@ async fn flags_keep_their_type_and_have_a_history() {
     assert_eq!(history.len(), 7);
     assert_eq!(history[0]["deleted"], true);
     assert_eq!(history[5]["definition"]["default"], "off");
+    cluster.expect(0, "flag rollback pay").await;
+    assert_eq!(cluster.expect(0, "flag get pay --level stale").await.text(), "1.10");
+    cluster.expect(3, "flag rollback pay 9").await;
+
+    // A flag from before the steps keeps its definition as step 0, and its expiry.
+    let (client, definition) =
+        (cluster.client(), r#"{"type":"number","variants":{"a":1},"default":"a"}"#);
+    cluster.expect(0, &["put", "flags/old", definition, "--ttl", "1h"]).await;
+    let before = client.get("flags/old").await.unwrap().entry.unwrap();
+    cluster
+        .run_all(&["flag set old 2 --author bob -m two", "flag set old 2", "flag set old 3"])
+        .await;
+    let history = cluster.expect(0, "flag history old --output json").await.lines();
+    let steps: Vec<_> = history.iter().map(|version| version["step"].as_u64()).collect();
+    assert_eq!(steps, [Some(2), Some(1), Some(0)]);
+    assert_eq!((&history[1]["author"], &history[1]["message"]), (&"bob".into(), &"two".into()));
+    cluster.expect(0, "flag rollback old 0").await;
+    let after = client.get("flags/old").await.unwrap().entry.unwrap();
+    assert_eq!((after.value, after.expires_at), (before.value, before.expires_at));
+    // The last change need not be a step.
+    cluster.run_all(&["put flags/old broken", "flag rollback old"]).await;
+    assert_eq!(cluster.expect(0, "flag get old").await.text(), "1");
+    assert_eq!(client.config_prefixes(10).await.unwrap(), []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,6 +3,7 @@
 use quorate_client::{Expect, Operation, Txn, WriteOptions};
 use quorate_types::Reason;
 
+use crate::files::write;
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 const SCHEMA: &str = r#"{"type":"object","required":["port"],
@@ -16,6 +17,7 @@ async fn schema_is_enforced_on_all_write_paths() {
     let set = "config schema set app -";
     let ran = cluster.run_with_stdin(set, SCHEMA.as_bytes()).await;
     assert_eq!(ran.code, 0, "{ran:?}");
+    assert!(ran.text().contains(r#"app/old: /: "whatever" is not of type"#), "{ran:?}");
     // Each node loads the schema from the catalog.
     for endpoint in cluster.endpoints() {
         wait_until("the schema at each node", READY_TIMEOUT, async || {
@@ -68,4 +70,96 @@ async fn schema_is_enforced_on_all_write_paths() {
         client.put("app/a", bad).await.is_ok()
     })
     .await;
+
+    check_document_schema(&cluster).await;
+    check_concurrent_writes(&cluster).await;
+    check_rejected_steps(&cluster).await;
+}
+
+/// No kind of write gets around a document schema.
+async fn check_document_schema(cluster: &Cluster) {
+    let schema = br#"{"required":["host"],"properties":{"pool":{"maximum":500}},
+        "not":{"required":["left","right"]}}"#;
+    cluster.run_all(&["put doc/base/pool 900", "put doc/prod/host h", "range split doc/c"]).await;
+    let set = cluster.run_with_stdin("config schema set doc - --layers base,prod", schema).await;
+    assert!(set.text().contains("base,prod: pool: 900 is greater"), "{set:?}");
+    cluster.run_all(&["put doc/base/pool 5", "put doc/unused/pool 900 --ttl 1h"]).await;
+    for (line, words) in [
+        ("put doc/base/pool 900", "maximum of 500"),
+        ("cas doc/prod/pool 900 --absent", "maximum of 500"),
+        ("cp doc/unused/pool doc/prod/pool", "schema"),
+        ("delete doc/prod/host", "required"),
+        ("mv doc/prod/host doc/prod/hots", "required"),
+        ("put doc/base/pool 6 --level eventual:one", "must be linearizable"),
+        ("put doc/prod/host h --ttl 1h", "cannot expire"),
+        ("touch doc/prod/host --ttl 1h", "cannot expire"),
+        ("delete --prefix do", "must be atomic"),
+        ("keyspace alter default --ttl 1h", "default TTL"),
+    ] {
+        cluster.expect_stderr(2, line, words).await;
+    }
+    let (client, options) = (cluster.client(), WriteOptions::default);
+    let batch = client.batch(vec![Operation::put("doc/base/pool", "6")]).await;
+    assert_eq!(batch.unwrap_err().reason(), Some(Reason::SchemaViolated));
+    let hidden = Txn::default()
+        .compare("none", Expect::Present)
+        .otherwise(Operation::delete("doc/prod/host"));
+    assert_eq!(
+        client.txn(hidden, options()).await.unwrap_err().reason(),
+        Some(Reason::SchemaViolated)
+    );
+
+    // Valid writes respond as they do without a schema.
+    cluster.expect(4, "cas doc/base/pool 6 --absent").await;
+    cluster.expect(0, "cas doc/prod/pool 6 --absent").await;
+    assert_eq!(client.delete("doc/prod/pool").await.unwrap().deleted, 1);
+    assert_eq!(client.delete("doc/prod/pool").await.unwrap().deleted, 0);
+    let moves = Txn::default()
+        .then(Operation::delete("doc/prod/host"))
+        .then(Operation::put("doc/base/host", "h"));
+    assert_eq!(client.txn(moves, options()).await.unwrap().results.len(), 2);
+}
+
+/// Two writes that are each valid, through different nodes, do not both succeed.
+async fn check_concurrent_writes(cluster: &Cluster) {
+    let clients = [0, 1, 2].map(|index| cluster.client_preferring(index));
+    for _ in 0..5 {
+        let (left, right) = tokio::join!(
+            clients[0].put("doc/base/left", "1"),
+            clients[1].put("doc/prod/right", "1")
+        );
+        assert_ne!(left.is_ok(), right.is_ok(), "{left:?} {right:?}");
+        let written = if left.is_ok() { "doc/base/left" } else { "doc/prod/right" };
+        assert_eq!(clients[2].delete(written).await.unwrap().deleted, 1);
+    }
+}
+
+/// A dry run fails as the step does, and neither leaves a key behind.
+async fn check_rejected_steps(cluster: &Cluster) {
+    cluster.expect(0, "config quota set few --max-keys 1").await;
+    // Too many values for one transaction with their copies in the history.
+    let many: String = (0..5100).map(|number| format!("k{number}: {number}\n")).collect();
+    for (prefix, text, code, words) in [
+        ("doc/base", "a: 1\npool: 900\n".to_owned(), 2, "next.yaml: line 2: doc/base/pool: "),
+        ("doc/base", format!("pool: 900\n{many}"), 2, "next.yaml: line 1: doc/base/pool: "),
+        ("few", "a: 1\nb: 2\n".to_owned(), 1, "the quota of `few/` is used up"),
+    ] {
+        write(cluster.dir(), "next.yaml", text);
+        let before = cluster.expect(0, "scan .quorate/ --keys-only").await.text();
+        for flag in ["--dry-run", "--yes"] {
+            let line =
+                format!("config apply {prefix} {}/next.yaml {flag}", cluster.dir().display());
+            cluster.expect_stderr(code, &line, words).await;
+        }
+        assert_eq!(cluster.expect(0, "scan .quorate/ --keys-only").await.text(), before);
+    }
+    write(cluster.dir(), "next.yaml", "host: p");
+    let apply = format!("config apply doc/prod {}/next.yaml", cluster.dir().display());
+    cluster.expect(0, &format!("{apply} --dry-run")).await;
+    cluster.expect(3, "get doc/prod/host").await;
+    cluster.expect_stderr(2, &format!("{apply} --dry-run --stages 1"), "no instance").await;
+    cluster.run_all(&[&apply, "delete doc/base/host"]).await;
+    for line in ["config rollback doc/prod --dry-run", "config rollback doc/prod"] {
+        cluster.expect_stderr(2, line, "required").await;
+    }
 }

@@ -45,9 +45,16 @@ async fn providers_evaluate_flags_with_and_without_a_majority() {
         let refused = api.send(BULK, &[], body.as_bytes()).await.expect(400);
         assert_eq!(refused.json()["errorCode"], "INVALID_CONTEXT");
     }
+    let current = api.send(BULK, &["Quorate-Level: linearizable"], b"").await.expect(200).json();
+    assert!(!current.to_string().contains("stale"), "{current}");
+    let mut outdated = current;
+    outdated["metadata"] = json!({"stale": true});
+    for flag in outdated["flags"].as_array_mut().unwrap() {
+        flag["metadata"] = json!({"stale": true});
+    }
     wait_until("node 1 has all flags", READY_TIMEOUT, async || {
-        let reply = api.send(BULK, &[&tag, "Quorate-Level: stale"], b"\xef\xbb\xbf{}\r\n").await;
-        reply.status == 304 && reply.header("quorate-node") == Some("1")
+        let reply = api.send(BULK, &["Quorate-Level: stale"], b"\xef\xbb\xbf{}\r\n").await;
+        reply.json() == outdated && reply.header("quorate-node") == Some("1")
     })
     .await;
 
@@ -66,6 +73,11 @@ async fn providers_evaluate_flags_with_and_without_a_majority() {
     cluster.node(2).kill();
     cluster.node(3).kill();
     run_providers().await;
-    let unchanged = api.send(BULK, &[&tag], b"").await.expect(304);
+    // A provider that has cached the flags learns that they may be outdated.
+    let stale = api.send(BULK, &[&tag], b"").await.expect(200);
+    assert_eq!(stale.json(), outdated);
+    let one = api.send(&format!("{BULK}/limit"), &[], b"").await.expect(200).json();
+    assert_eq!((&one["value"], &one["metadata"]["stale"]), (&json!(7), &json!(true)));
+    let unchanged = api.send(BULK, &[&stale.echo("etag", "If-None-Match")], b"").await.expect(304);
     assert_eq!(unchanged.header("quorate-level"), Some("stale"));
 }

@@ -60,6 +60,30 @@ async fn expect_error(cluster: &Cluster, line: &str, words: &str) {
     assert!(!output.stderr.contains(SECRET), "{output:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_environments_guide_runs_and_a_rollback_keeps_new_secrets() {
+    let (mut cluster, _keys) = start(1).await;
+    let page = include_str!("../../../docs/guide/environments.md");
+    assert!(run_doc_page(&mut cluster, "reader", page).await > 20);
+    let weak = cluster.expect(2, "put services/env/prod/shop/db/password hunter2").await;
+    assert!(weak.stderr.contains("minLength") && !weak.stderr.contains("hunter2"), "{weak:?}");
+
+    cluster.expect(0, "config secret mark app/token").await;
+    let (client, file) = (cluster.client(), cluster.dir().join("app.yaml"));
+    for (rollback, is_kept) in
+        [("", true), ("1", true), ("1 --prune", true), ("1 --secrets", false)]
+    {
+        client.delete("app/token").await.unwrap();
+        for text in ["pool: 1", "{pool: 2, token: t}"] {
+            std::fs::write(&file, text).unwrap();
+            cluster.expect(0, &format!("config apply app {}", file.display())).await;
+        }
+        cluster.expect(0, format!("config rollback app {rollback}").trim_end()).await;
+        assert_eq!(cluster.expect(0, "get app/pool").await.text(), "1");
+        assert_eq!(client.get("app/token").await.unwrap().entry.is_some(), is_kept, "{rollback}");
+    }
+}
+
 /// Changes the password in a staged rollout to one instance.
 async fn roll_out(cluster: &Cluster) {
     let (dir, password) = (cluster.dir().join("reader"), format!("{SECRET}-3"));

@@ -103,6 +103,26 @@ fn access_is_denied_by_default() {
 }
 
 #[test]
+fn a_permission_on_one_key_covers_only_the_steps_of_that_key() {
+    let mut one = grant("app", "k", "flags/a", &[Permission::Read]);
+    if let Change::Grant { grant, .. } = &mut one {
+        grant.end = Some("flags/a\0".into());
+    }
+    let changes = [Change::AddRole("app".to_owned()), one, add_user("bob", &["app"])];
+    let view = view(&apply_changes(&catalog(), &changes));
+    for (dir, permission, expected) in [
+        ("flags%2Fa%/step/", Permission::Read, true),
+        ("flags%2Fa%/step/", Permission::Write, false),
+        ("flags%2Fab%/step/", Permission::Read, false),
+        ("flags%2Fa/step/", Permission::Read, false),
+        ("flags%2Fa%", Permission::Read, false),
+    ] {
+        let keys = Keys::Prefix(format!(".quorate/config/prefix/{dir}").into());
+        assert_eq!(is_allowed(&view, "bob", "k", keys, permission), expected, "{dir}");
+    }
+}
+
+#[test]
 fn revoke_removes_only_the_named_permissions() {
     use Permission::{Read, Write};
     let base = apply_changes(

@@ -235,7 +235,7 @@ fn a_document_schema_checks_each_stack_that_a_write_changes() {
     // A stack can be built a layer at a time, but its last layer must complete it.
     check("", "base/pool=5", Ok(()));
     check("base/pool=5", "base/pool=6", Ok(()));
-    check("", "base/pool=5000", Err("the maximum of 500"));
+    check("", "base/pool=5000", Err(r#"maximum of 500; "host" is a required property"#));
     check("base/pool=5", "env/prod/pool=6", Err(r#""host" is a required property"#));
     check("base/pool=5 base/host=b", "base/tls=1", Err(r#""cert" is a required property"#));
 }
