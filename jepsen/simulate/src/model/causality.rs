@@ -111,11 +111,10 @@ impl<'a> KeyWrites<'a> {
             && winner.call.end + self.record.clock_error_us + CLOCK_OFFSET_US >= part.call.start
     }
 
-    /// Under last-write-wins, a delete beats the puts that are older by every clock, even if it has not seen them.
+    /// Under last-write-wins, a put or delete beats the puts that are older by every clock, also after its own end.
     fn must_beat(&self, new: Change<'_>, old: Change<'_>) -> bool {
         self.record.profile.policy == ConflictPolicy::LastWriteWins
-            && new.write.adds.is_none()
-            && new.write.replaces == Replaces::All
+            && !new.write.is_touch
             && !new.write.is_by_prefix
             && !old.call.may_have_copies()
             && !self.may_win(old, new)
@@ -242,13 +241,10 @@ impl<'a> KeyWrites<'a> {
             let anomaly = if part.write.keeps_ttl { "inherited-expiry" } else { "stored-expired" };
             return Err((anomaly.into(), format!("{id} had expired before {}", part.call.text)));
         }
-        if !self.record.profile.policy.is_typed()
-            && !part.write.keeps_ttl
-            && expires_at != NEVER
-            && !explains(part)
-            && !(part.write.is_merge && self.changes.iter().copied().any(explains))
-            && !self.touches(part).any(explains)
-        {
+        let is_unchecked =
+            self.record.profile.policy.is_typed() || part.write.keeps_ttl || expires_at == NEVER;
+        let sources = self.changes.iter().copied().filter(|_| part.write.is_merge);
+        if !is_unchecked && !sources.chain([part]).chain(self.touches(part)).any(explains) {
             return Err((
                 "wrong-expiry".into(),
                 format!("no write made {id} expire at {expires_at}"),

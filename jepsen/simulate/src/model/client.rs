@@ -275,6 +275,10 @@ impl Generator {
                         bytes_of(writes),
                     ));
                 }
+                if failure.reason == Some(Reason::KeyNotFound) {
+                    let miss = (writes[0].key.clone(), reply.call.start, model.now());
+                    model.record.lock().misses.push(miss);
+                }
                 return None;
             }
             (Ok(_), ReadPoint::AtLeast(revision)) => reply.call.revision = revision,

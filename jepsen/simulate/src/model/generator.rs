@@ -256,7 +256,8 @@ impl Generator {
         request.key = write.key.clone().into();
         request.consistency =
             if request.context.is_some() { level.to_proto() } else { self.consistency(level) };
-        let mut reply = self.send_writes(Request::Update(request), &[write.clone()]).await?;
+        let mut reply =
+            self.send_writes(Request::Update(request), std::slice::from_ref(&write)).await?;
         if let (Ok(Response::Update(done)), true) = (&reply.result, reply.call.is_logged) {
             reply.call.reads =
                 vec![(write.key, View::All(Part::all(None, &[], done.typed.as_ref())))];

@@ -62,6 +62,16 @@ impl Store<'_> {
         Err(("touch-undone".into(), format!("a merge of {sources:?} left {after:?}")))
     }
 
+    /// A key that a write did not find between two times must have been absent or expired at one of them.
+    pub(super) fn check_missing(&self, key: &str, start: u64, end: u64) -> Result<(), Problem> {
+        let versions = self.since(key, start.saturating_sub(self.record.clock_error_us + 1));
+        let mut during = versions.iter().take_while(|it| it.revision <= self.time_of(end));
+        if during.any(|it| self.certain(key, it, self.time_of(end)).is_empty()) {
+            return Ok(());
+        }
+        Err(("refused".into(), format!("KEY_NOT_FOUND for {:?}", versions[0])))
+    }
+
     /// A sibling leaves the log only when it expires as the log last said, loses its lease, or is replaced.
     pub(super) fn check_removals(
         &self,

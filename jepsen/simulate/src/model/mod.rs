@@ -79,6 +79,8 @@ struct Record {
     leases: BTreeMap<u64, Lease>,
     /// The start, end and size of each write that the quota refused.
     refusals: Vec<(u64, u64, u64)>,
+    /// The key, start and end of each write with `keep_ttl` that found no key.
+    misses: Vec<(String, u64, u64)>,
     /// For each watch, its first revision and the versions that it delivered.
     watches: Vec<(u64, Vec<(String, Version)>)>,
     /// `None` for an `eventual` keyspace, and if wrong clocks have ended the history.
@@ -128,6 +130,7 @@ impl Model {
             keys: BTreeMap::new(),
             leases: BTreeMap::new(),
             refusals: Vec::new(),
+            misses: Vec::new(),
             watches: Vec::new(),
             log: None,
             written_bytes: 0,
@@ -345,6 +348,10 @@ impl Record {
         }
         for (from, events) in &self.watches {
             problems.extend(watches::check(store.log, *from, events, self.are_clocks_in_bounds()));
+        }
+        for (key, start, end) in &self.misses {
+            let problem = store.check_missing(key, *start, *end).err();
+            problems.extend(problem.map(|it| (key.clone(), it, format!("a call at {start}"))));
         }
         for (start, end, bytes) in &self.refusals {
             let problem = store.check_refusal(*start, *end, *bytes).err();
