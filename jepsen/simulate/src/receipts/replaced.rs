@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::Reason;
+use quorate_types::{ConflictPolicy, Reason};
 
 use super::ledger::RecordedWrite;
 use crate::exemptions::Exemption;
@@ -27,11 +27,11 @@ impl World {
             };
             let mut results = vec![ledger.check_scans()];
             let keys: Vec<_> = ledger.writes.iter().collect();
+            let profile = Profile::of(*workload, self.plan.seed);
+            let policy = profile.map_or(ConflictPolicy::Siblings, |it| it.policy);
+            let deletes = keys.iter().map(|(key, writes)| self.check_deletes(policy, key, writes));
             // The ledger has no updates of counters, sets and maps.
-            let has_updates =
-                Profile::of(*workload, self.plan.seed).is_some_and(|it| it.policy.is_typed());
-            let deletes = keys.iter().map(|(key, writes)| self.check_deletes(key, writes));
-            results.extend(deletes.filter(|_| !has_updates));
+            results.extend(deletes.filter(|_| !policy.is_typed()));
             for chunk in keys.chunks(CONCURRENT_READS).filter(|_| workload.keeps_values()) {
                 let checks =
                     chunk.iter().map(|(key, writes)| self.check_survivors(*workload, key, writes));
@@ -43,10 +43,20 @@ impl World {
         }
     }
 
-    fn check_deletes(&self, key: &Bytes, writes: &[RecordedWrite]) -> Result<(), String> {
+    fn check_deletes(
+        &self,
+        policy: ConflictPolicy,
+        key: &Bytes,
+        writes: &[RecordedWrite],
+    ) -> Result<(), String> {
         for delete in writes.iter().filter(|it| it.has_deleted) {
             self.reach(Situation::DeleteCounted);
-            if !writes.iter().any(|it| it.value.is_some() && delete.may_have_seen(it)) {
+            // Under last-write-wins, it also removes the older values that its context lacks.
+            let may_beat = |put: &RecordedWrite| {
+                policy == ConflictPolicy::LastWriteWins && Some(put.started) <= delete.acknowledged
+            };
+            let mut puts = writes.iter().filter(|it| it.value.is_some());
+            if !puts.any(|it| delete.may_have_seen(it) || may_beat(it)) {
                 return Err(format!(
                     "miscounted {key:?}: a delete that saw no value reported one deleted key"
                 ));
