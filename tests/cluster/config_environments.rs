@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use quorate_client::cached::CachedLadder;
+use quorate_client::config::{ConfigValues, LiveEvent};
 use serde_json::json;
 
 use crate::files::write;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, READY_TIMEOUT};
 
 const FIRST: &str = "# Shared.\nbase:\n  db: local # for laptops\n  log: info\n  proxy:\n\
                      env:\n  staging: {db: stage, trace: on}\n  prod:\n    db: prod\n";
@@ -62,6 +64,29 @@ async fn environments_are_compared_traced_and_exported() {
 
     cluster.client().put("app/large", vec![b'x'; 1 << 20]).await.unwrap();
     cli.expect_stderr(1, "exec --prefix app -- true", "\"large\"").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_configuration_merges_its_layers() {
+    let cluster = Cluster::start(1).await;
+    cluster.run_all(&["put app/base/db local", "put app/prod/db prod"]).await;
+    let (client, ladder) = (cluster.client(), CachedLadder::default_level());
+    let live = client.live_config_with_layers("app", &["base", "prod", "typo"], None, ladder);
+    let mut live = live.await.unwrap();
+    let with_db = |db: &'static str| ConfigValues::new([("db".into(), db.into())].into());
+    assert_eq!(live.current(), with_db("prod"));
+    assert!(matches!(live.next().await, LiveEvent::Warning(text) if text.contains("typo")));
+
+    // Only the last change alters the merged values.
+    cluster.run_all(&["put app/staging/db x", "put app/base/db new", "delete app/prod/db"]).await;
+    let values = loop {
+        let event = tokio::time::timeout(READY_TIMEOUT, live.next()).await.unwrap();
+        if let LiveEvent::Changed(values) = event {
+            break values;
+        }
+    };
+    assert_eq!(values, with_db("new"));
+    live.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

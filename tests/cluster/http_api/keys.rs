@@ -100,6 +100,8 @@ async fn watches_and_lists_continue_at_another_node_after_a_split() {
     assert_eq!(second.get(&next).await.json()["entries"][0]["value"], "warn");
     second.send("GET /v1/config/app", &[&before], b"").await.expect(200);
     assert_eq!(second.get("/v1/config/app?layers=base,prod").await.json(), json!({"log": "warn"}));
+    let misspelt = second.get("/v1/config/app?layers=base,prdo").await;
+    assert_eq!(misspelt.header("quorate-empty-layers"), Some("prdo"));
 
     assert!(cluster.node(1).terminate().await.success(), "an open watch must not block a shutdown");
     let mut events = second.watch("prefix=app/", &[&resume]).await;
