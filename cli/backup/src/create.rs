@@ -121,6 +121,9 @@ impl BackupWriter<'_> {
                 "following: backup {} can restore any time since {from}",
                 backup.id
             ));
+            for item in &backup.last.left_out {
+                self.observer.on_message(&format!("not included so far: {item}"));
+            }
             let started = backup.last.spans.first().map_or(0, |span| span.from);
             let age = Duration::from_micros(backup.last.through.saturating_sub(started));
             // Keep appending to the old backup until the new one has caught up.
