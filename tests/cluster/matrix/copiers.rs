@@ -10,8 +10,9 @@ use super::source::{Key, Keyspace, Source, start_target};
 use super::states::{LEASE, State, TTL};
 use crate::harness::{Cluster, READY_TIMEOUT, retry};
 
-/// How much later than its original an imported or copied key may expire: both send what is left of the TTL.
-const IMPORT_DELAY_MAX: Duration = Duration::from_secs(60);
+/// How far a copy's expiry may be from its original's, if the copier writes it with what is left of the TTL.
+const RESENT_TTL_ERROR_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_MODES: &[Mode] = &[Mode::Strong, Mode::Mixed];
 
 cases! {
@@ -54,8 +55,8 @@ struct Copied {
     /// The keys that it must not have.
     absent: Vec<Key>,
     lease_end: LeaseEnd,
-    /// How much later a key may expire.
-    expiry_delay: Duration,
+    /// How far a key's expiry may be from the original's.
+    expiry_error: Duration,
     /// Whether keys arrive in the background.
     is_asynchronous: bool,
 }
@@ -70,7 +71,7 @@ impl Copied {
             absent: keys.iter().map(|key| key.twin().clone()).collect(),
             keys,
             lease_end: LeaseEnd::OwnLease,
-            expiry_delay: Duration::ZERO,
+            expiry_error: Duration::ZERO,
             is_asynchronous: false,
         }
     }
@@ -82,11 +83,11 @@ impl Copied {
         let (found, original) = (seen.expires_at.unwrap_or(0), key.got.expires_at.unwrap_or(0));
         let allowed = match (key.state, original) {
             (State::Leased, _) if self.lease_end == LeaseEnd::Expiry => {
-                1..=got.read_at.map_or(0, |now| now.0 + micros(TTL + self.expiry_delay))
+                1..=got.read_at.map_or(0, |now| now.0 + micros(TTL + self.expiry_error))
             }
             (_, 0) => 0..=0,
             (_, at) => {
-                at.saturating_sub(micros(self.expiry_delay))..=at + micros(self.expiry_delay)
+                at.saturating_sub(micros(self.expiry_error))..=at + micros(self.expiry_error)
             }
         };
         if !allowed.contains(&found) {
@@ -112,7 +113,7 @@ impl Copied {
             if result.is_ok() || !self.is_asynchronous || tokio::time::Instant::now() > deadline {
                 return result;
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -177,7 +178,7 @@ impl Copier {
                 Copied { keys: twins, absent: Vec::new(), ..copy }
             }
             Self::Recovery => recover().await,
-            Self::ReadOnlyLink => link(source, &[Mode::Strong]).await,
+            Self::ReadOnlyLink => link_read_only(source).await,
             Self::Promotion => promote(source).await,
             Self::BidirectionalLink => link(source, &[Mode::Mixed, Mode::Eventual]).await,
         }
@@ -228,8 +229,8 @@ async fn copy_within(source: &Source, command: &str) -> Copied {
         }
         keys.push(renamed(format!("{copy}k")));
     }
-    let (lease_end, expiry_delay) = (LeaseEnd::SourceLease, IMPORT_DELAY_MAX);
-    Copied { cluster: None, keys, absent, lease_end, expiry_delay, is_asynchronous: false }
+    let (lease_end, expiry_error) = (LeaseEnd::SourceLease, RESENT_TTL_ERROR_MAX);
+    Copied { cluster: None, keys, absent, lease_end, expiry_error, is_asynchronous: false }
 }
 
 async fn export_and_import(source: &Source) -> Copied {
@@ -244,7 +245,7 @@ async fn export_and_import(source: &Source) -> Copied {
     // An import writes siblings, counters, sets and maps at an eventual level.
     Copied {
         lease_end: LeaseEnd::Expiry,
-        expiry_delay: IMPORT_DELAY_MAX,
+        expiry_error: RESENT_TTL_ERROR_MAX,
         is_asynchronous: true,
         ..copy
     }
@@ -276,18 +277,36 @@ async fn salvage(source: &mut Source) -> Copied {
 async fn recover() -> Copied {
     const LOST: u64 = 3;
     let mut source = Source::create(3, 2, LOG_MODES).await;
-    let mut recover = "range recover --yes".to_owned();
-    for keyspace in Keyspace::all(LOG_MODES) {
-        let range = source.client.admin().ranges(&keyspace.name, false).await.unwrap().remove(0);
-        if range.replicas.iter().all(|replica| replica.node != LOST) {
-            let (id, from) = (range.id, range.replicas[0].node);
-            source.cluster.expect(0, &format!("range move {id} --from {from} --to {LOST}")).await;
-        }
-        recover += &format!(" {}", range.id);
-    }
     source.store_keys(LOG_MODES).await;
+    let (admin, keyspaces) = (source.client.admin(), Keyspace::all(LOG_MODES));
+    // The cluster would soon even the nodes out again, so this comes right before the loss.
+    retry("a replica of each range on one node", READY_TIMEOUT, async || {
+        let mut misplaced = Vec::new();
+        for keyspace in &keyspaces {
+            let range = admin.ranges(&keyspace.name, false).await.unwrap().remove(0);
+            let nodes = Vec::from_iter(range.replicas.iter().map(|replica| replica.node));
+            if !nodes.contains(&LOST) {
+                misplaced.push((range.id, admin.move_range(range.id, nodes[0], LOST).await.err()));
+            } else if nodes.len() > 2 {
+                misplaced.push((range.id, None));
+            }
+        }
+        if misplaced.is_empty() {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Err(misplaced)
+    })
+    .await;
     source.cluster.node(LOST).kill();
-    source.cluster.wait_for_success(&recover).await;
+    retry("the ranges to be reported as lost", READY_TIMEOUT, async || {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let lost = admin.recover_ranges(&[], false).await;
+        let recoverable = lost.iter().flatten().filter(|range| range.survivor != 0).count();
+        (recoverable == keyspaces.len()).then_some(()).ok_or(lost)
+    })
+    .await;
+    source.cluster.expect(0, "range recover --yes").await;
     Copied::new(source.cluster, &source.keys, LOG_MODES)
 }
 
@@ -301,11 +320,15 @@ async fn link(source: &Source, modes: &[Mode]) -> Copied {
     Copied { lease_end: LeaseEnd::SourceLease, is_asynchronous: true, ..copy }
 }
 
+async fn link_read_only(source: &Source) -> Copied {
+    Copied { expiry_error: RESENT_TTL_ERROR_MAX, ..link(source, &[Mode::Strong]).await }
+}
+
 async fn promote(source: &mut Source) -> Copied {
-    let copy = link(source, &[Mode::Strong]).await;
+    let copy = link_read_only(source).await;
     let target = copy.cluster.as_ref().unwrap();
     retry("the link to follow", READY_TIMEOUT, async || {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let list = target.expect(0, "link list --output json").await.json();
         (list["links"][0]["state"] == "following").then_some(()).ok_or(list)
     })
