@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_types::config_keys::VIOLATING_KEY_METADATA;
 use quorate_types::{Effect, Ladder, Level, Reason, Revision, boxed_future};
+use tonic::Code;
 
 use super::draft::StepDraft;
 use super::error::ConfigError;
@@ -20,6 +21,7 @@ use crate::environment;
 use crate::error::ClientError;
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::WriteOptions;
+use crate::response::OutcomeState;
 
 /// Limits of one batch of contents: operations and bytes.
 const CONTENTS_BATCH_MAX: usize = 1000;
@@ -112,10 +114,14 @@ impl Config {
     }
 
     /// Sends a transaction under a condition that cannot hold. The nodes check it as if it would.
+    #[boxed_future]
     pub(super) async fn rehearse_txn(&self, txn: Txn) -> Result<(), ClientError> {
         let key = self.prefix.head_key();
         let txn = txn.compare(key.clone(), Expect::Absent).compare(key, Expect::Present);
-        self.unobserved().try_commit(txn).await.map(drop)
+        match self.unobserved().client.txn(txn, write_options()).await.map_err(without_effect) {
+            Err(error) if !is_document_conflict(&error) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Runs a transaction, and returns whether its conditions held.
@@ -211,7 +217,17 @@ impl Config {
             }
             return Err(error.into());
         }
-        let rejection = match self.client.txn(txn, write_options()).await {
+        let result = match unobserved.client.txn(txn, write_options()).await {
+            Err(error) => Err(unobserved.with_known_effect(error).await),
+            done => done,
+        };
+        if result
+            .as_ref()
+            .map_or_else(|error| error.effect() != Effect::None, |done| done.succeeded)
+        {
+            self.client.notify_change();
+        }
+        let rejection = match result {
             Ok(done) if done.succeeded => {
                 self.delete_contents(later).await;
                 return Ok(Stepped { step, revision: done.revision, receipt: done.receipt });
@@ -227,7 +243,24 @@ impl Config {
         Err(rejection)
     }
 
-    /// This configuration, for requests that change nothing that a reader can see.
+    /// A rejection has an unknown effect if an earlier attempt timed out. Asks whether that attempt was applied.
+    async fn with_known_effect(&self, error: ClientError) -> ClientError {
+        let is_rejection = error.reason() == Some(Reason::QuotaExceeded)
+            || matches!(error.code(), Code::InvalidArgument | Code::FailedPrecondition);
+        let Some(handle) =
+            error.handle().filter(|_| is_rejection && error.effect() == Effect::Unknown)
+        else {
+            return error;
+        };
+        match self.client.outcome(handle).await.map(|outcome| outcome.state) {
+            Ok(OutcomeState::NotApplied | OutcomeState::Applied { succeeded: false, .. }) => {
+                without_effect(error)
+            }
+            Ok(OutcomeState::Applied { .. } | OutcomeState::TooOld) | Err(_) => error,
+        }
+    }
+
+    /// This configuration, for requests that the observer must not take for changes.
     fn unobserved(&self) -> Config {
         let mut config = self.clone();
         config.client.observer = None;
@@ -292,6 +325,15 @@ fn write_options() -> WriteOptions {
         replace_siblings: true,
         ..WriteOptions::default()
     }
+}
+
+fn without_effect(mut error: ClientError) -> ClientError {
+    match &mut error {
+        ClientError::Server(error) => error.fate.effect = Effect::None,
+        ClientError::Lost(error) => error.fate.effect = Effect::None,
+        ClientError::Invalid(_) => {}
+    }
+    error
 }
 
 fn operation_bytes(operation: &Operation) -> usize {
