@@ -122,6 +122,20 @@ async fn editors(cluster: &Cluster) {
     let merged = edit("sed -i '/^[<=>]/d'").await;
     assert_eq!(merged.code, 0, "{merged:?}");
     assert_eq!(docs.expect(0, "get k").await.text(), "one\ntwo");
+
+    // The key is deleted while the editor is open.
+    cluster.expect(0, "put edited one").await;
+    let empty = cluster.dir().join("empty-context");
+    std::fs::write(&empty, "").unwrap();
+    cluster.expect(0, &["put", "edited", "two", "--context-file", empty.to_str().unwrap()]).await;
+    let (program, endpoint) = (env!("CARGO_BIN_EXE_quorate"), cluster.endpoints().join(","));
+    let editor =
+        format!("'{program}' delete edited --endpoints {endpoint} >/dev/null && echo merged >");
+    let editing = cluster.keyspace("default");
+    let editing = editing.env("VISUAL", &editor).env("TMPDIR", cluster.dir());
+    assert_eq!(editing.expect(4, "resolve edited --edit").await.text().trim(), "merged");
+    cluster.expect(3, "get edited").await;
+
     let drafts = std::fs::read_dir(cluster.dir()).unwrap();
     let drafts = drafts.filter(|entry| {
         let name = entry.as_ref().unwrap().file_name();

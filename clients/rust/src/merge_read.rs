@@ -92,11 +92,28 @@ impl MergeRead<'_> {
         &self,
         value: impl Into<Bytes>,
     ) -> Result<Option<Written>, ClientError> {
+        self.compare_and_set_from(value.into(), &self.got.values_by_dot()).await
+    }
+
+    /// Like [`compare_and_set`](Self::compare_and_set), for one of the values that were read, which keeps its own lifetime.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::compare_and_set`].
+    pub async fn compare_and_keep(&self, picked: &Entry) -> Result<Option<Written>, ClientError> {
+        self.compare_and_set_from(picked.value.clone(), &[picked]).await
+    }
+
+    async fn compare_and_set_from(
+        &self,
+        value: Bytes,
+        sources: &[&Entry],
+    ) -> Result<Option<Written>, ClientError> {
         let (key, entry) = (self.key.clone(), self.got.entry.as_ref());
         let expect = entry.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
-        let (mut options, expiry) = self.lifetime_of(&self.got.values_by_dot());
+        let (mut options, expiry) = self.lifetime_of(sources);
         options.replace_siblings = true;
-        match self.client.run_compare_and_set(key, expect, value.into(), options, expiry).await {
+        match self.client.run_compare_and_set(key, expect, value, options, expiry).await {
             Ok(CasOutcome::Done(written)) => Ok(Some(written)),
             Ok(CasOutcome::Refused { .. }) => Ok(None),
             // The lease has ended in another range, and its value is about to be removed.
@@ -118,7 +135,7 @@ impl MergeRead<'_> {
     }
 
     /// Whether the merge is a compare-and-set: the level is `linearizable`, without a weaker one to fall back to.
-    pub(crate) fn is_atomic(&self) -> bool {
+    pub fn is_atomic(&self) -> bool {
         let receipt = &self.got.receipt;
         let mut rungs = self.options.ladder.iter().flat_map(Ladder::rungs);
         // Only a `strong` keyspace returns no context.

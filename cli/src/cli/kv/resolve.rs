@@ -1,7 +1,7 @@
 //! `quorate resolve`: shows the concurrent values of a key and replaces them with one value.
 //!
-//! The write uses the context of the command's own read, so concurrent writes are kept as siblings. Editor
-//! support is in `edit`.
+//! At `linearizable`, the write is a compare-and-set. At other levels it uses the context of the command's own read, so
+//! concurrent writes are kept as siblings. Editor support is in `edit`.
 
 use std::borrow::Cow;
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::merge_values;
-use quorate_client::{Client, Entry, Got, MergeRead, ReadOptions};
+use quorate_client::{Client, Entry, Got, MergeRead, ReadOptions, Written};
 use quorate_documents::{Form, Node, line, parse, text_of, write_like};
 use quorate_transfer::display_key;
 use quorate_types::Revision;
@@ -46,6 +46,9 @@ and the exit code is 4.
 A picked value keeps its expiry and its lease. Any other result expires with the last of the values,
 and keeps the lease of any of them. An eventual level cannot keep a lease.
 
+At linearizable, the command fails with exit code 4 if the key changes while it runs; the result of
+--edit is then printed. Numbers can change between two commands, so scripts should pick by dot.
+
 Prints the revision, or the dot at eventual levels. If there is nothing to resolve, the command
 reports that and exits with 0.")]
 pub(in crate::cli) struct ResolveArgs {
@@ -65,7 +68,7 @@ pub(in crate::cli) struct ResolveArgs {
 #[group(required = false, multiple = false)]
 struct ChoiceArgs {
     /// Keep this value, identified by its number or dot
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N|DOT")]
     pick: Option<String>,
     /// Replace the values with this one
     #[arg(long, value_name = "VALUE")]
@@ -157,7 +160,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         }
         return Ok(());
     };
-    write_resolution(&read, &mut output, &key, choice, &args.level).await
+    write_resolution(&read, &mut output, &key, choice, &args).await
 }
 
 /// Merges all siblings into one value, or prints the conflicts and fails.
@@ -248,18 +251,29 @@ async fn write_resolution(
     output: &mut Output,
     key: &[u8],
     choice: Choice<'_>,
-    level: &LevelArgs,
+    args: &ResolveArgs,
 ) -> Result<(), CliError> {
-    let (revision, dot, receipt) = match choice {
-        Choice::Picked(sibling) => {
-            read.keep(sibling).await.map(|it| (it.revision, it.dot, it.receipt))?
+    let fields = |it: Written| (it.revision, it.dot, it.receipt);
+    let written = match (&choice, read.is_atomic()) {
+        (Choice::Picked(sibling), true) => read.compare_and_keep(sibling).await?.map(fields),
+        (Choice::Picked(sibling), false) => Some(fields(read.keep(sibling).await?)),
+        (Choice::Value(value), true) => read.compare_and_set(value.clone()).await?.map(fields),
+        (Choice::Value(value), false) => Some(fields(read.put(value.clone()).await?)),
+        (Choice::Delete, _) => {
+            Some(read.delete().await.map(|it| (it.revision, it.dot, it.receipt))?)
         }
-        Choice::Value(value) => {
-            read.put(value).await.map(|it| (it.revision, it.dot, it.receipt))?
-        }
-        Choice::Delete => read.delete().await.map(|it| (it.revision, it.dot, it.receipt))?,
     };
-    level.save_token(&receipt)?;
+    let Some((revision, dot, receipt)) = written else {
+        if let (Choice::Value(edited), true) = (&choice, args.choice.edit && !output.is_json()) {
+            output.line(String::from_utf8_lossy(edited))?;
+        }
+        return output.finish(Err(CliError::refused(
+            Exit::Condition,
+            format!("key {:?} has changed or expired since it was read", display_key(key)),
+            "nothing was written; run the command again",
+        )));
+    };
+    args.level.save_token(&receipt)?;
     if output.is_json() {
         let mut object = Map::new();
         put_bytes(&mut object, "key", key);
@@ -272,6 +286,9 @@ async fn write_resolution(
     match dot.as_str() {
         "" => output.line(revision)?,
         dot => output.line(dot)?,
+    }
+    if let Choice::Picked(sibling) = choice {
+        output.notice(&format!("kept the value with dot {}", sibling.dot));
     }
     if receipt.siblings > 0 {
         output.notice(&format!(
