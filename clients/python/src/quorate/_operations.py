@@ -64,7 +64,7 @@ def ttl_millis(ttl: float | None) -> int:
     """Converts a TTL to milliseconds. In the protocol, 0 selects the keyspace's default."""
     if ttl is None:
         return 0
-    if ttl < 0.001:
+    if not 0.001 <= ttl < float("inf"):
         raise InvalidError("ttl", f"{ttl} s; allowed: 0.001 or more")
     return int(ttl * 1000)
 
