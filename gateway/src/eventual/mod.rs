@@ -4,6 +4,7 @@
 mod attempts;
 pub(crate) mod converge;
 pub(crate) mod ladder;
+mod late_merges;
 mod pages;
 mod placements;
 pub(crate) mod raft_adapter;

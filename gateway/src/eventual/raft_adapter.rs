@@ -30,6 +30,7 @@ use quorate_types::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::late_merges::with_missed_touches;
 use super::placements::CatalogPlacements;
 use crate::request::request_ids::command_without_id;
 use quorate_eventual::{CatchUp, LoggedAttempt, TailPage};
@@ -500,7 +501,13 @@ impl CommittedState for RaftCommittedState {
         deadline: Instant,
     ) -> Result<Revision, EventualError> {
         let absorb = |items: Vec<(Bytes, Bytes)>, base| {
-            let items = items.into_iter().map(|(key, state)| absorb::Item { key, state });
+            let group = self.0.group(range);
+            let items = items.into_iter().map(|(key, mut state)| {
+                if let Some(group) = &group {
+                    state = with_missed_touches(group, &key, state);
+                }
+                absorb::Item { key, state }
+            });
             command::Operation::Absorb(Absorb {
                 items: items.collect(),
                 base,

@@ -17,6 +17,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
     KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
 };
+use tokio::time::Instant;
 
 use crate::causality::row::committed_row;
 use crate::causality::session::{Observed, Session};
@@ -150,6 +151,8 @@ impl StrongPath {
             let (session, until) = (&write.session, write.context.deadline);
             let key = (!write.key.is_empty()).then_some(&write.key[..]);
             let missing = if write.reads_state {
+                // At the deadline, the caller could not tell that nothing was proposed.
+                let until = until - (until - Instant::now()) / 2;
                 let waiting = self.causality.await_session_commits(&group, key, session, until);
                 waiting.await.map_err(AttemptError::Retryable)?
             } else {
@@ -304,6 +307,7 @@ impl StrongPath {
         let consistency = request.consistency.as_ref();
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, consistency, id, context)?;
+        write.reads_state = request.keep_ttl;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;

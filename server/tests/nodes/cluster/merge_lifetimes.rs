@@ -9,8 +9,8 @@ use tokio::time::sleep;
 use crate::cluster::touch::touch;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Causal, Leveled, ONE, compare_and_set, get, history, in_mode, lease_grant, mixed, put,
-    sorted_values, text,
+    Causal, Leveled, NEW_SESSION, ONE, compare_and_set, get, history, in_mode, lease_grant, mixed,
+    put, sorted_values, text,
 };
 
 const ALL: &str = "eventual:all";
@@ -137,6 +137,48 @@ fn a_merge_at_an_isolated_node_takes_the_expiry_of_the_touch_that_it_has_missed(
             let expected = ("merged".to_owned(), touched + 600_000_000);
             assert_eq!(lifetimes(&world, "k", level).await, [expected], "{level}");
         }
+    });
+}
+
+#[test]
+fn a_merge_at_an_isolated_node_stays_gone_after_a_touch_has_ended_its_key() {
+    with_cluster(8, async |world| {
+        world.create("ks", mixed("siblings")).await;
+        world.await_filled("ks").await;
+        let merge = begin_merge(&world, "k", 0).await;
+        sleep(Duration::from_secs(1)).await;
+        let (leader, [alone, _]) = world.followers("ks", "k").await;
+        world.isolate(alone);
+        world.call(leader, touch("ks", "k", 1_000)).await;
+        sleep(Duration::from_secs(5)).await;
+        world.call(alone, merge.at(ONE)).await;
+        world.network.heal();
+        sleep(Duration::from_secs(10)).await;
+        for level in ["linearizable", ALL] {
+            assert_eq!(lifetimes(&world, "k", level).await, [], "{level}");
+        }
+    });
+}
+
+#[test]
+fn a_put_keeps_the_ttl_of_its_session_or_fails_without_an_effect() {
+    with_cluster(9, async |world| {
+        world.create("ks", mixed("siblings")).await;
+        world.await_filled("ks").await;
+        world.call(0, put("ks", "k", "permanent")).await;
+        let (leader, [alone, _]) = world.followers("ks", "k").await;
+        world.isolate(alone);
+        sleep(Duration::from_secs(5)).await;
+        let first = v1::PutRequest { ttl_ms: 600_000, ..put("ks", "k", "v") };
+        let receipt = world.call(alone, first.at(ONE).in_session(&NEW_SESSION)).await.receipt;
+        let next = v1::PutRequest { keep_ttl: true, ..put("ks", "k", "next") };
+        let next = next.at("linearizable").in_session(&receipt.unwrap().session_token);
+        let refused = world.request(leader, next.clone()).await.unwrap_err();
+        assert_eq!(refused.effect(), Effect::None, "{refused}");
+        world.network.heal();
+        sleep(Duration::from_secs(10)).await;
+        world.call(leader, next).await;
+        assert!(expiry(&world, "ks", "linearizable").await.is_some_and(|at| at > 0));
     });
 }
 
