@@ -10,7 +10,7 @@ use quorate_gateway::Gateway;
 use quorate_gateway::catalog_changes::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::check_catalog_loaded;
-use quorate_gateway::request::secret_marks::{check_secrets, is_mark};
+use quorate_gateway::request::secret_marks::{check_secrets, is_mark, marks};
 use quorate_proto::options::from_wire;
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, link_step_request::Step};
@@ -416,6 +416,8 @@ fn incompatibility(
             options.mode, options.conflict, options.partitioning
         )
     };
+    // A copy stores values as its source does, so a mark of its own would encrypt nothing.
+    let own_mark = marks(local).find(|mark| marks(remote_options).all(|other| other != *mark));
     if local.api != Api::Quorate || shape(local) != shape(remote_options) {
         Some(format!(
             "`{name}` has {} in this cluster, but {} in the other; drop it in one cluster and create the \
@@ -430,6 +432,12 @@ fn incompatibility(
         ))
     } else if is_copy && local.history.is_zero() {
         Some(format!("a copy must keep history; run `quorate keyspace alter {name} --history 5m`"))
+    } else if let Some(mark) = own_mark.filter(|_| is_copy) {
+        Some(format!(
+            "`{mark}` is marked secret in this cluster, but not in the source, so the copy would store its \
+             values unencrypted; run `quorate config secret mark {mark} --keyspace {name}` in the other \
+             cluster, or `quorate config secret unmark {mark} --keyspace {name}` in this one"
+        ))
     } else {
         None
     }

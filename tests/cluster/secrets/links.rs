@@ -22,6 +22,16 @@ async fn later_marks_reach_a_linked_cluster_before_plain_values_leave_it() {
     }
     expect_error(&east, "config secret mark own/ --keyspace strong", "from its source").await;
 
+    // A keyspace does not become a copy with a mark that its source lacks.
+    for cluster in [&east, &west] {
+        cluster.expect(0, "keyspace create both --mode strong").await;
+    }
+    east.expect(0, "config secret mark p/ --keyspace both").await;
+    let overwrite = format!("link create both {} --keyspace both --overwrite", west.endpoints()[0]);
+    expect_error(&east, &overwrite, "config secret mark p/").await;
+    west.expect(0, "config secret mark p/ --keyspace both").await;
+    east.expect(0, &overwrite).await;
+
     // Each cluster changes while the other is down.
     east.node(1).kill();
     west.expect(0, "config secret mark b/ --keyspace mixed").await;
