@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_client::Admin;
-use quorate_client::secrets::MARK_PREFIX;
 use quorate_proto::v1::SavedPage;
 use quorate_types::sealed::key_id;
 use quorate_types::{
@@ -85,7 +84,8 @@ impl NeededKeys {
 }
 
 impl Archive {
-    /// The IDs of the keys that the secrets at a backup's latest restore point need.
+    /// The IDs of the keys that the secrets at a backup's latest restore point need. Marks do not matter: an
+    /// encrypted value can outlast its mark.
     ///
     /// # Errors
     /// As [`Archive::verify`].
@@ -93,7 +93,7 @@ impl Archive {
         let mut all = BTreeMap::new();
         for keyspace in &backup.catalog.keyspaces {
             let options = keyspace_options(keyspace)?;
-            if options.schemas.keys().any(|name| name.starts_with(MARK_PREFIX)) {
+            if options.api == Api::Quorate {
                 all.insert(keyspace.incarnation, NeededKeys::new(&options));
             }
         }

@@ -242,6 +242,22 @@ async fn a_new_backup_has_no_plain_version_from_before_a_mark() {
     assert_eq!(files_with(&dir, SECRET), "");
     let history = cluster.expect(0, "history s/a --reveal --keyspace copy").await.text();
     assert_eq!(history.matches(SECRET).count(), 2, "{history}");
+
+    // A value that has outlasted its mark needs its key until it is rewritten.
+    cluster.expect(0, "config secret unmark s/ --keyspace copy").await;
+    cluster.client().admin().set_secret("default", "s/", false).await.unwrap();
+    let other = cluster.dir().join("other.keys");
+    std::fs::write(&other, NEW_KEY).unwrap();
+    let verify =
+        |name: &str| format!("backup verify {to}-{name} --secret-keys {}", other.display());
+    cluster.expect(0, &format!("backup create {to}-unmarked")).await;
+    cluster.expect(7, &verify("unmarked")).await;
+    let listed = cluster.expect(0, &format!("backup verify {to}-unmarked")).await;
+    assert!(listed.stderr.contains("needs secret key"), "{listed:?}");
+    expect_error(&cluster, "config secret unmark s/", "config secret rewrite").await;
+    cluster.expect(0, "config secret rewrite").await;
+    cluster.expect(0, &format!("backup create {to}-rewritten")).await;
+    cluster.expect(0, &verify("rewritten")).await;
 }
 
 #[tokio::test]

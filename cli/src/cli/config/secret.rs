@@ -90,7 +90,8 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
         SecretCommand::Mark { prefix, wait } => (prefix, true, wait.admin(&client)),
         SecretCommand::Unmark { prefix, confirm } => {
             if !client.secrets().await?.prefixes().contains(&prefix) {
-                let hint = "`quorate config secret list` shows the marked prefixes";
+                let hint = "`quorate config secret list` shows the marked prefixes; `quorate config secret rewrite \
+                            PREFIX` decrypts values that are still encrypted under a former mark";
                 return Err(CliError::refused(
                     Exit::NotFound,
                     format!("{prefix:?} is not marked"),
