@@ -1,6 +1,6 @@
 //! Document schemas: a schema for all settings under a prefix together, or for each of several layer stacks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -53,19 +53,56 @@ impl Stack {
     }
 
     /// How the merged layers violate a schema. Must run inside [`attempt`](crate::budget::attempt).
+    ///
+    /// Readers get both the value of a key and the settings beneath it. Such a key is therefore checked as a map, and
+    /// then with its own value, unless that is blank.
     pub fn violations(&self, schema: &Compiled, settings: &Settings<'_>) -> Vec<Violation> {
         crate::budget::require_full();
-        let mut merged = BTreeMap::new();
+        let mut merged = Merged::new();
         for directory in &self.directories {
             let entries = layer(settings, directory);
             merged.extend(entries.map(|(key, value)| (&key[directory.len()..], (key, value))));
         }
-        let mut tree = Tree::default();
-        for (name, (key, value)) in merged {
-            tree.insert(name, key, value, &schema.names_with_slashes);
+        let (mut violations, mut displaced) = check_merged(schema, &merged);
+        while remove_beneath(&mut merged, &displaced) {
+            let (mut found, still_displaced) = check_merged(schema, &merged);
+            found.retain(|it| it.key.as_ref().is_some_and(|key| displaced.contains(key)));
+            violations.append(&mut found);
+            displaced = still_displaced;
         }
-        find_violations(schema, tree)
+        violations
     }
+}
+
+/// The key and the value of each setting of a stack, by its name within the layer.
+type Merged<'a> = BTreeMap<&'a [u8], (&'a [u8], &'a [u8])>;
+
+/// The violations of a document, and the keys whose values were not checked because a map took their place.
+fn check_merged(schema: &Compiled, merged: &Merged<'_>) -> (Vec<Violation>, BTreeSet<Vec<u8>>) {
+    let (mut tree, mut displaced) = (Tree::default(), BTreeSet::new());
+    for (name, (key, value)) in merged {
+        displaced.extend(tree.insert(name, key, value, &schema.names_with_slashes));
+    }
+    (find_violations(schema, tree), displaced)
+}
+
+/// Removes the settings beneath the `displaced` keys, except those keys themselves. Returns whether there were any.
+fn remove_beneath(merged: &mut Merged<'_>, displaced: &BTreeSet<Vec<u8>>) -> bool {
+    let mut parents: BTreeSet<&[u8]> = BTreeSet::new();
+    for (&name, &(key, _)) in merged.iter() {
+        if displaced.contains(key) {
+            parents.insert(name);
+        }
+    }
+    if parents.is_empty() {
+        return false;
+    }
+    let count = merged.len();
+    merged.retain(|&name, _| {
+        let is_parent_end = |end: usize| name[end] == b'/' && parents.contains(&name[..end]);
+        parents.contains(name) || !(0..name.len()).any(is_parent_end)
+    });
+    merged.len() < count
 }
 
 /// The settings in one directory.

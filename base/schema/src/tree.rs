@@ -21,6 +21,15 @@ pub(crate) struct Setting {
     readings: Readings,
 }
 
+impl Setting {
+    /// Whether the value only stands for a map without settings: it is empty, null or `{}`.
+    fn is_blank(&self) -> bool {
+        let is_blank =
+            |value: &Value| value.is_null() || value.as_object().is_some_and(|map| map.is_empty());
+        is_blank(&self.readings.value) || self.readings.other.as_ref().is_some_and(is_blank)
+    }
+}
+
 enum Part {
     Setting(Setting),
     Map(Tree),
@@ -32,32 +41,40 @@ pub(crate) struct Tree(BTreeMap<String, Part>);
 
 impl Tree {
     /// Adds a setting. Names must arrive in ascending order. Those in `whole` are not split at their slashes.
+    ///
+    /// A map takes the place of a setting with the same name. Returns the key of that setting, unless it is blank.
     pub(crate) fn insert(
         &mut self,
         name: &[u8],
         key: &[u8],
         value: &[u8],
         whole: &BTreeSet<String>,
-    ) {
+    ) -> Option<Vec<u8>> {
         budget::add_value(key.len());
         let setting = Setting { key: key.to_vec(), readings: readings(key, value) };
-        self.insert_at(&String::from_utf8_lossy(name), setting, whole, 1);
+        self.insert_at(&String::from_utf8_lossy(name), setting, whole, 1)
     }
 
-    fn insert_at(&mut self, path: &str, setting: Setting, whole: &BTreeSet<String>, depth: usize) {
+    fn insert_at(
+        &mut self,
+        path: &str,
+        setting: Setting,
+        whole: &BTreeSet<String>,
+        depth: usize,
+    ) -> Option<Vec<u8>> {
         if let Some((name, rest)) = split(path, whole).filter(|_| depth < DEPTH_MAX) {
             let part = self.0.entry(name.to_owned()).or_insert_with(|| Part::Map(Tree::default()));
-            // A higher layer can fill a map that is empty in a lower one.
-            if let Part::Setting(lower) = &*part
-                && lower.readings.value.as_object().is_some_and(serde_json::Map::is_empty)
-            {
+            let mut displaced = None;
+            if let Part::Setting(parent) = &*part {
+                displaced = (!parent.is_blank()).then(|| parent.key.clone());
                 *part = Part::Map(Tree::default());
             }
             if let Part::Map(inner) = part {
-                return inner.insert_at(rest, setting, whole, depth + 1);
+                return inner.insert_at(rest, setting, whole, depth + 1).or(displaced);
             }
         }
         self.0.insert(path.to_owned(), Part::Setting(setting));
+        None
     }
 
     /// The document, with the usual or the other reading of every setting.

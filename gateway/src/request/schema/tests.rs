@@ -239,3 +239,24 @@ fn a_document_schema_checks_each_stack_that_a_write_changes() {
     check("base/pool=5", "env/prod/pool=6", Err(r#""host" is a required property"#));
     check("base/pool=5 base/host=b", "base/tls=1", Err(r#""cert" is a required property"#));
 }
+
+#[test]
+fn a_document_schema_checks_both_a_key_and_the_settings_beneath_it() {
+    let schema = r#"{"properties":{"db":{"type":"object","properties":{"pool":{"maximum":500}}},
+        "tls":{"type":["null","string","object"],"maxLength":4,"properties":{"port":{"maximum":9}}}}}"#;
+    let check = |stored, writes, expected| {
+        check_document(&["base,prod"], schema, stored, writes, expected);
+    };
+    let too_large = Err("db/pool: 9999 is greater than the maximum of 500");
+    for blank in ["base/db=", "base/db=null", "base/db={}", "prod/db="] {
+        check(blank, "prod/db/pool=9999", too_large);
+        check(blank, "base/db/pool=9999", too_large);
+        check(blank, "prod/db/pool=5", Ok(()));
+    }
+    for parent in ["base/tls=null", "base/tls=auto"] {
+        check(parent, "prod/tls/port=10", Err("tls/port: 10 is greater than the maximum of 9"));
+        check(parent, "prod/tls/port=1", Ok(()));
+    }
+    check("base/db/pool=5", "prod/db=text", Err(r#"db: "text" is not of type "object""#));
+    check("base/tls=auto base/tls/port/a=1", "prod/tls/port=10", Err("the maximum of 9"));
+}
