@@ -74,6 +74,19 @@ async fn schema_is_enforced_on_all_write_paths() {
     check_document_schema(&cluster).await;
     check_concurrent_writes(&cluster).await;
     check_rejected_steps(&cluster).await;
+    check_expiring_settings(&cluster).await;
+}
+
+/// A new document schema reports a setting that expires, and an apply of the same value makes it permanent.
+async fn check_expiring_settings(cluster: &Cluster) {
+    cluster.expect(0, "put brief/host h --ttl 1h").await;
+    let (set, schema) = ("config schema set brief - --document", br#"{"required":["host"]}"#);
+    let ran = cluster.run_with_stdin(set, schema).await;
+    assert!(ran.text().contains("brief/host: has a TTL or a lease"), "{ran:?}");
+    write(cluster.dir(), "brief.yaml", "host: h");
+    cluster.expect(0, &format!("config apply brief {}/brief.yaml", cluster.dir().display())).await;
+    let client = cluster.client();
+    assert_eq!(client.get("brief/host").await.unwrap().entry.unwrap().expires_at, None);
 }
 
 /// No kind of write gets around a document schema.

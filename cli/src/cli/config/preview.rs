@@ -76,6 +76,10 @@ pub(super) fn summary(plan: &Plan) -> String {
 }
 
 fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(), CliError> {
+    if change.before() == change.after() {
+        return output
+            .painted_line(paint.faint("    same value, without its TTL, lease or siblings"));
+    }
     let text = |value: Option<&Bytes>| match value {
         Some(value) => String::from_utf8(value.to_vec()).ok(),
         None => Some(String::new()),

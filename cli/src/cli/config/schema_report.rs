@@ -22,6 +22,8 @@ use crate::cli::exit::Exit;
 const LISTED_MAX: usize = 100;
 /// A check ends within its own budget. This stands in for the deadline of a request.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
+/// The problem of a setting that would vanish without a check.
+const EXPIRES: &str = "has a TTL or a lease, so it will expire; apply or put it again without one";
 
 /// The violations among the stored values.
 #[derive(Default)]
@@ -69,11 +71,16 @@ impl SchemaReport {
     ) -> Result<SchemaReport, CliError> {
         let (secrets, compiled) =
             (client.secrets().await?.under(prefix), compile(&document.schema)?);
-        let stored = read_settings(client, prefix).await?;
+        let (stored, expiring) = read_settings(client, prefix).await?;
         let settings: Settings<'_> =
             stored.iter().map(|(key, value)| (&key[..], &value[..])).collect();
         let mut report = SchemaReport::default();
-        for stack in document.stacks() {
+        let stacks = document.stacks();
+        for name in expiring.iter().filter(|name| stacks.iter().any(|it| it.contains(name))) {
+            let key = [prefix.as_bytes(), &name[..]].concat();
+            report.add(display_key(&key), EXPIRES.to_owned());
+        }
+        for stack in stacks {
             let empty = stack.empty_layers(&settings);
             let named = empty.iter().filter(|layer| !layer.is_empty());
             report.empty_layers.extend(named.map(|layer| layer.trim_end_matches('/').to_owned()));
@@ -115,9 +122,12 @@ impl SchemaReport {
     }
 }
 
-/// Reads the values of a prefix, by relative key.
-async fn read_settings(client: &Client, prefix: &str) -> Result<BTreeMap<Bytes, Bytes>, CliError> {
-    let (mut settings, mut bytes) = (BTreeMap::new(), 0);
+/// Reads the values of a prefix, by relative key, and lists those of the keys that have a TTL or a lease.
+async fn read_settings(
+    client: &Client,
+    prefix: &str,
+) -> Result<(BTreeMap<Bytes, Bytes>, Vec<Bytes>), CliError> {
+    let (mut settings, mut expiring, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
     let mut entries = Box::pin(client.scan_all(ScanOptions::prefix(prefix.to_owned())));
     while let Some(entry) = entries.try_next().await? {
         if entry.key.starts_with(RESERVED.as_bytes()) {
@@ -129,9 +139,13 @@ async fn read_settings(client: &Client, prefix: &str) -> Result<BTreeMap<Bytes, 
                 "the prefix has more than {DOCUMENT_KEYS_MAX} keys or {DOCUMENT_MAX_BYTES} bytes"
             )));
         }
-        settings.insert(entry.key.slice(prefix.len()..), entry.value);
+        let name = entry.key.slice(prefix.len()..);
+        if entry.expires_at.is_some() || entry.lease.is_some() {
+            expiring.push(name.clone());
+        }
+        settings.insert(name, entry.value);
     }
-    Ok(settings)
+    Ok((settings, expiring))
 }
 
 fn compile(schema: &str) -> Result<Compiled, CliError> {

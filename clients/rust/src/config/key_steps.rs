@@ -252,7 +252,8 @@ impl KeySteps {
         head: Option<Head>,
     ) -> Result<Plan, ConfigError> {
         let stored = read.got().entry.iter().map(|entry| {
-            (Bytes::new(), StoredValue { value: entry.value.clone(), revision: entry.revision })
+            let (value, revision) = (entry.value.clone(), entry.revision);
+            (Bytes::new(), StoredValue { value, revision, needs_rewrite: false })
         });
         let state = ConfigState {
             prefix: self.config.prefix.clone(),

@@ -136,7 +136,7 @@ impl Plan {
         }
         for (key, after) in desired {
             let change = match plan.base.entries.get(&key) {
-                Some(StoredValue { value, .. })
+                Some(StoredValue { value, needs_rewrite: false, .. })
                     if *value == after && !plan.base.unreadable.contains_key(&key) =>
                 {
                     plan.unchanged.insert(key);
@@ -239,6 +239,7 @@ mod tests {
             let stored = StoredValue {
                 value: Bytes::from_static(value.as_bytes()),
                 revision: Revision(at as u64 + 1),
+                needs_rewrite: false,
             };
             (Bytes::from_static(key.as_bytes()), stored)
         };

@@ -34,7 +34,11 @@ impl Config {
         prune: bool,
         restores_secrets: bool,
     ) -> Result<Plan, ConfigError> {
-        let (state, secrets) = (self.read().await?, self.client.secrets().await?);
+        let (mut state, secrets) = (self.read().await?, self.client.secrets().await?);
+        // A step also records keys that no bundle wrote. If they are unchanged, they keep their TTLs and leases.
+        for stored in state.entries.values_mut() {
+            stored.needs_rewrite = false;
+        }
         let Some(head) = &state.head else {
             return Err(self.step_not_found(to.unwrap_or(1), None));
         };

@@ -37,6 +37,8 @@ pub struct Config {
 pub(super) struct StoredValue {
     pub value: Bytes,
     pub revision: Revision,
+    /// Whether a plan writes the key even if its value is equal, to remove a TTL, a lease or siblings.
+    pub needs_rewrite: bool,
 }
 
 /// The last step at the time a plan was computed.
@@ -167,8 +169,10 @@ impl Config {
                 };
                 bytes += entry.key.len() + entry.value.len();
                 check_read_size(bytes)?;
+                let needs_rewrite =
+                    entry.expires_at.is_some() || entry.lease.is_some() || entry.siblings > 0;
                 let (value, revision) = (entry.value, entry.revision);
-                entries.insert(key, StoredValue { value, revision });
+                entries.insert(key, StoredValue { value, revision, needs_rewrite });
             }
         }
         Ok(entries)
