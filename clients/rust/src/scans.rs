@@ -46,6 +46,18 @@ impl Client {
         self.scan_response(options, others).await.map(ScanPage::from)
     }
 
+    /// Identifies the keyspace. The number differs in another cluster, and after the keyspace is recreated, restored
+    /// or recovered. `None` if the node does not report it. Requires permission to read `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::scan`].
+    pub async fn keyspace_incarnation(&self, prefix: Bytes) -> Result<Option<u64>, ClientError> {
+        let options = ScanOptions { keys_only: true, limit: 1, ..ScanOptions::prefix(prefix) };
+        let incarnation = self.scan_response(options, Vec::new()).await?.keyspace_incarnation;
+        Ok((incarnation != 0).then_some(incarnation))
+    }
+
     pub(crate) async fn scan_response(
         &self,
         options: ScanOptions,

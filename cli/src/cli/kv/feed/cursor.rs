@@ -21,6 +21,34 @@ pub(super) struct FeedScope {
     pub(super) keyspace: String,
     pub(super) id: u32,
     pub(super) prefix: Bytes,
+    /// Differs in another cluster, and after a recovery. The cursors of earlier releases lack it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) incarnation: Option<u64>,
+}
+
+impl FeedScope {
+    /// Whether the keyspace's name and the prefix are the same.
+    pub(super) fn has_same_names(&self, other: &FeedScope) -> bool {
+        self.keyspace == other.keyspace && self.prefix == other.prefix
+    }
+
+    /// Why a cursor with this scope cannot resume a feed of `current`. `None` if it can.
+    pub(super) fn mismatch(&self, current: &FeedScope) -> Option<String> {
+        let (keyspace, prefix) = (&self.keyspace, self.prefix.escape_ascii());
+        if !self.has_same_names(current) {
+            Some(format!("the cursor belongs to other keys: `{prefix}` in keyspace {keyspace}"))
+        } else if self.id != current.id {
+            Some(format!(
+                "keyspace {keyspace} was recreated or restored since the cursor was saved, or the cursor belongs to another cluster"
+            ))
+        } else if self.incarnation.zip(current.incarnation).is_some_and(|(old, new)| old != new) {
+            Some(format!(
+                "the cursor belongs to another cluster, or keyspace {keyspace} was restored or recovered since it was saved"
+            ))
+        } else {
+            None
+        }
+    }
 }
 
 /// A position after which a feed can resume.
@@ -150,6 +178,22 @@ mod tests {
         let cursor: Cursor = text.parse().unwrap();
         let keys: Vec<_> = cursor.positions().into_iter().map(|it| it.key).collect();
         assert_eq!(keys, [Some(Bytes::from_static(b"\0\0\0\x02a")), None]);
+        let current = FeedScope { incarnation: Some(5), ..cursor.keys.clone() };
+        assert_eq!(cursor.keys.mismatch(&current), None);
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
+    }
+
+    #[test]
+    fn a_mismatch_names_its_cause() {
+        let saved =
+            FeedScope { keyspace: "k".to_owned(), id: 1, prefix: "".into(), incarnation: Some(5) };
+        assert_eq!(saved.mismatch(&saved), None);
+        for (current, cause) in [
+            (FeedScope { prefix: "a".into(), ..saved.clone() }, "other keys"),
+            (FeedScope { id: 2, ..saved.clone() }, "keyspace k was recreated"),
+            (FeedScope { incarnation: Some(6), ..saved.clone() }, "another cluster"),
+        ] {
+            assert!(saved.mismatch(&current).unwrap().contains(cause), "{cause}");
+        }
     }
 }

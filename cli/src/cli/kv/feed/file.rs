@@ -174,7 +174,8 @@ mod tests {
     use super::*;
 
     fn checkpoint(revision: u64) -> String {
-        let keys = FeedScope { keyspace: "k".to_owned(), id: 1, prefix: "".into() };
+        let keys =
+            FeedScope { keyspace: "k".to_owned(), id: 1, prefix: "".into(), incarnation: None };
         Cursor::new(keys, Revision(revision), Vec::new()).to_checkpoint()
     }
 

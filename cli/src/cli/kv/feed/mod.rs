@@ -263,11 +263,9 @@ async fn feed_scope(client: &Client, args: &FeedArgs) -> Result<FeedScope, CliEr
             "`quorate keyspace list` shows all keyspaces",
         ));
     };
-    Ok(FeedScope {
-        keyspace: keyspace.name,
-        id: keyspace.id,
-        prefix: args.prefix.as_deref().map(input::argument).unwrap_or_default(),
-    })
+    let prefix = args.prefix.as_deref().map(input::argument).unwrap_or_default();
+    let incarnation = client.keyspace_incarnation(prefix.clone()).await?;
+    Ok(FeedScope { keyspace: keyspace.name, id: keyspace.id, prefix, incarnation })
 }
 
 /// Returns the options of the feed's watch and the initial resolved revision.
@@ -282,19 +280,16 @@ fn initial_watch(
     match start {
         None => Ok((options, Revision::ZERO)),
         Some(Start::At(revision)) => Ok((options.from(revision), Revision::ZERO)),
-        Some(Start::After(cursor)) if cursor.keys == *keys => {
-            Ok((WatchOptions { positions: cursor.positions(), ..options }, cursor.resolved))
-        }
-        Some(Start::After(cursor)) => {
-            let FeedScope { keyspace, id, prefix } = cursor.keys;
-            let prefix = prefix.escape_ascii();
-            let problem = format!(
-                "the cursor belongs to other keys: `{prefix}` in keyspace {keyspace} (id {id})"
-            );
-            Err(CliError::usage(
+        Some(Start::After(cursor)) => match cursor.keys.mismatch(keys) {
+            None => {
+                Ok((WatchOptions { positions: cursor.positions(), ..options }, cursor.resolved))
+            }
+            Some(problem) => Err(CliError::usage(
                 problem,
-                "use separate files for each feed, or delete the cursor's file to start a new one",
-            ))
-        }
+                "check --endpoints, --keyspace and the prefix. To start a new feed, use other files, or \
+                 delete this feed's file and its cursor (--cursor, .NAME.cursor next to the file, or \
+                 the one in ~/.quorate/feeds)",
+            )),
+        },
     }
 }

@@ -82,7 +82,8 @@ mod tests {
         let (mut reader, mut writer) = std::io::pipe().unwrap();
         let mut pipe = Pipe::new(&writer).unwrap();
         let mut write = |revision, change_bytes: usize| {
-            let keys = FeedScope { keyspace: "k".to_owned(), id: 1, prefix: "".into() };
+            let keys =
+                FeedScope { keyspace: "k".to_owned(), id: 1, prefix: "".into(), incarnation: None };
             let cursor = Cursor::new(keys, Revision(revision), Vec::new());
             let read_bytes = pipe.read_bytes();
             writer.write_all(&vec![b'x'; change_bytes + 10]).unwrap();

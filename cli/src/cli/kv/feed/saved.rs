@@ -76,7 +76,7 @@ impl CursorFile {
         let (path, cursor) = match self {
             Self::Named(path) => return load(path),
             Self::NextToFile(path) if !has_start => {
-                (path, load(path)?.filter(|it| it.keys == *keys))
+                (path, load(path)?.filter(|it| it.keys.has_same_names(keys)))
             }
             Self::ForUrl { path, .. } if !has_start => (path, load(path)?),
             Self::None | Self::NextToFile(_) | Self::ForUrl { .. } => return Ok(None),
