@@ -55,6 +55,27 @@ async fn link_replicates_both_ways_and_keeps_concurrent_writes_as_siblings() {
         })
         .await;
     }
+
+    // An export omits a value whose lease is in the other cluster.
+    east.keyspace("carts").run_all(&["lease grant 3600 --id a", "put lock v --lease a"]).await;
+    west.wait_for_success("get lock --keyspace carts").await;
+    let file = west.dir().join("carts.jsonl");
+    let export = ["export", "--keyspace", "carts", "--to", file.to_str().unwrap()];
+    west.expect_stderr(0, &export, "1 value(s) were omitted").await;
+    let exported = fs::read_to_string(&file).unwrap();
+    assert!(exported.contains("\"both\"") && !exported.contains("\"lock\""), "{exported}");
+
+    // A feed does not resume in another cluster.
+    let file = east.dir().join("feed.jsonl");
+    let feed = ["feed", "--to", file.to_str().unwrap()];
+    let mut running = east.command(&feed).spawn().unwrap();
+    wait_until("a resolved marker", REPLICATION_TIMEOUT, async || {
+        fs::read_to_string(&file).is_ok_and(|text| text.ends_with('\n'))
+    })
+    .await;
+    running.kill().await.unwrap();
+    west.expect_stderr(2, &feed, "the cursor belongs to another cluster").await;
+
     west.expect(0, "link drop east --yes").await;
     let remaining = east.expect(0, "link list --output json").await.json();
     assert_eq!(remaining["links"], serde_json::json!([]));

@@ -30,6 +30,8 @@ pub struct ExportSummary {
     pub bytes: u64,
     /// The number of keys whose siblings or TTL could not be stored in a file.
     pub left_out: u64,
+    /// The number of values that were omitted because their lease is in a linked cluster.
+    pub linked_values: u64,
 }
 
 /// A key and its full content.
@@ -41,6 +43,8 @@ pub struct Row {
     pub content: Content,
     /// The revision of the last write, or zero if no write is committed to a log.
     pub revision: Revision,
+    /// The number of values that `content` omits because their lease is in a linked cluster. It may have none left.
+    pub linked_values: u64,
 }
 
 /// A destination for rows, which is written on a separate thread.
@@ -154,6 +158,10 @@ async fn send_chunks(
     let mut last = String::from("the first key");
     while let Some(row) = rows.next().await {
         let row = row.map_err(|source| TransferError::Stopped { name: last.clone(), source })?;
+        summary.linked_values += row.linked_values;
+        if matches!(&row.content, Content::Values(values) if values.is_empty()) {
+            continue;
+        }
         let bytes = row.content.size_bytes();
         summary.keys += 1;
         summary.bytes += bytes;
@@ -205,6 +213,7 @@ mod tests {
             key: Bytes::copy_from_slice(key.as_bytes()),
             content: Bytes::from_static(b"value").into(),
             revision: Revision(7),
+            linked_values: 0,
         })
     }
 
@@ -220,6 +229,7 @@ mod tests {
                 key: Bytes::from_static(key.as_bytes()),
                 content: Content::Values(values),
                 revision: Revision(7),
+                linked_values: 0,
             })
         };
         let rows = || {

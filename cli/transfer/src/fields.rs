@@ -46,6 +46,8 @@ struct Fields {
     map: Option<OrderedFields<Field>>,
     map_base64: Option<OrderedFields<Field>>,
     expiring: Option<Vec<ExpiringParts>>,
+    /// A scan shows a lease without its TTL, so the line is refused.
+    lease: Option<IgnoredAny>,
     /// Read before the import; see `marks`.
     #[serde(rename = "secret")]
     _secret: Option<Vec<String>>,
@@ -113,6 +115,13 @@ struct Field {
 pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     let fields: Fields = serde_json::from_str(utf8(line)?).map_err(LineError::json)?;
     let key = field("key", fields.key, fields.key_base64)?;
+    if fields.lease.is_some() {
+        return Err(LineError::Field(
+            "the key has a lease, which an import cannot keep; use `quorate export` in the lease's \
+             cluster, or remove `lease` to make the key permanent"
+                .to_owned(),
+        ));
+    }
     let elements = elements(fields.set, fields.set_base64)?;
     let typed = typed(fields.counter, elements, map(fields.map, fields.map_base64)?)?;
     let siblings = fields.siblings.unwrap_or_default();
@@ -350,6 +359,7 @@ mod tests {
     fn unsupported_fields_are_rejected_by_name() {
         for (line, expected) in [
             (r#"{"key":"a","flags":0,"value":"x"}"#, "unknown field `flags`"),
+            (r#"{"key":"a","value":"x","lease":"00000000000000c7"}"#, "has a lease"),
             (r#"{"key":"a","value":"x","ttl":"1s"}"#, "unknown field `ttl`"),
             (r#"{"key":"a","value":"x","value":"y"}"#, "duplicate field `value`"),
             (r#"{"key":"a","map":{"f":{},"f":{}}}"#, "duplicate field `f`"),

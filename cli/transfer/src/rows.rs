@@ -1,6 +1,6 @@
 //! Reads the full content of keys for an export. A scan returns one value per key, so keys with siblings, and
 //! counters, sets and maps, need an additional get. A leased value gets the expiry of its lease, which nothing renews in
-//! a copy.
+//! a copy. A value whose lease is in a linked cluster is omitted, because the end of that lease is unknown.
 
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use quorate_client::{Client, ClientError, Entry, Got, Pipeline, ReadOptions, ScanOptions};
@@ -97,6 +97,7 @@ fn row(entry: Entry) -> Row {
         key: entry.key.clone(),
         revision: entry.revision,
         content: Content::Values(vec![stored_value(entry)]),
+        linked_values: 0,
     }
 }
 
@@ -110,32 +111,43 @@ async fn read_full_row(
     read: ReadOptions,
 ) -> Result<Option<Row>, ClientError> {
     let mut response = pipeline.get_with(key.clone(), read).await?;
-    if let Some(lease) = lease {
+    let linked_values = remove_linked_values(&mut response);
+    if let Some(lease) = lease.filter(|lease| *lease != LeaseId::LINKED) {
         for value in response.entry.iter_mut().chain(&mut response.siblings) {
             // The log's values have no dot, or one that does not parse. Only they can have a lease of this cluster.
-            let end = match value.dot.parse::<Dot>() {
-                Ok(dot) if dot.actor.writes_leased_copies() => {
-                    lease_end(pipeline, LeaseId::LINKED).await?
-                }
-                Ok(_) => continue,
-                Err(_) => lease_end(pipeline, lease).await?,
-            };
+            if value.dot.parse::<Dot>().is_ok() {
+                continue;
+            }
+            let end = lease_end(pipeline, lease).await?;
             value.expires_at = Some(value.expires_at.map_or(end, |own| own.min(end)));
         }
     }
     let revision = response.entry.as_ref().map(|entry| entry.revision);
-    Ok(content(response).map(|content| Row {
+    let no_values = (linked_values > 0).then_some(Content::Values(Vec::new()));
+    Ok(content(response).or(no_values).map(|content| Row {
         key,
         content,
         revision: revision.unwrap_or_default(),
+        linked_values,
     }))
 }
 
-/// When a lease ends without a renewal. That is now if it has ended, or if it belongs to a linked cluster.
-async fn lease_end(client: &Client, lease: LeaseId) -> Result<Timestamp, ClientError> {
-    if lease == LeaseId::LINKED {
-        return Ok(SystemClock.now());
+/// Removes the plain values whose lease is in a linked cluster, and returns their number.
+fn remove_linked_values(response: &mut Got) -> u64 {
+    if response.typed.is_some() {
+        return 0;
     }
+    let values = response.entry.take().into_iter().chain(std::mem::take(&mut response.siblings));
+    let (linked, kept): (Vec<Entry>, Vec<Entry>) =
+        values.partition(|value| LeaseId::linked_to(&value.dot).is_some());
+    let mut kept = kept.into_iter();
+    response.entry = kept.next();
+    response.siblings = kept.collect();
+    linked.len() as u64
+}
+
+/// When a lease ends without a renewal. That is now if it has ended.
+async fn lease_end(client: &Client, lease: LeaseId) -> Result<Timestamp, ClientError> {
     match client.lease(lease, false).await {
         Ok(shown) => Ok(SystemClock.now().saturating_add(shown.remaining)),
         Err(error) if error.reason() == Some(Reason::LeaseNotFound) => Ok(SystemClock.now()),

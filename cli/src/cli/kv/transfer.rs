@@ -49,8 +49,8 @@ A directory is imported as one key per file, named by its relative path. A JSON 
 key per line: {\"key\":…,\"value\":…}, with key_base64 and value_base64 for bytes that are not
 UTF-8. The output of `quorate export`, and of `scan` and `get` with --output json, is accepted with
 all its fields: expires_at (microseconds since 1970), siblings, counter, set, map, expiring. Unknown
-fields are rejected. Unchanged keys are not rewritten, so an import can be interrupted and run
-again.
+fields are rejected, and so is a key with a lease. Unchanged keys are not rewritten, so an import can
+be interrupted and run again.
 
 With --key-field, each record of a .csv, .tsv, .ndjson or .jsonl file is stored as a JSON object.
 A table needs a header row. Without --key-field, the key is in its column `key`; if its only other
@@ -107,7 +107,7 @@ only once it is complete.
 JSON Lines preserves TTLs, concurrent values, counters, sets and maps, and `quorate import`
 restores them. A leased value expires when its lease would without a renewal. In a directory, each
 file holds one permanent value, so other keys fail the export. Neither format includes keyspace
-options or history.")]
+options or history, or values whose lease is in a linked cluster.")]
 pub(in crate::cli) struct ExportArgs {
     /// Key prefix [default: all keys]
     prefix: Option<OsString>,
@@ -332,11 +332,18 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
             summary.left_out
         ));
     }
+    if summary.linked_values > 0 {
+        output.notice(&format!(
+            "warning: {} value(s) were omitted because their lease is in a linked cluster; an export of that cluster has them",
+            summary.linked_values
+        ));
+    }
     if output.is_json() {
         output.json(&json!({
             "keys": summary.keys,
             "bytes": summary.bytes,
             "left_out": summary.left_out,
+            "linked_values_omitted": summary.linked_values,
         }))?
     } else {
         output.line(format_args!(

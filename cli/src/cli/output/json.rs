@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_client::{
     Entry, Got, HistoryEntry, OperationDone, Receipt, Role, WatchEvent, WatchKind, WatchState,
 };
-use quorate_types::Revision;
+use quorate_types::{LeaseId, Revision};
 use serde_json::{Map, Value, json};
 
 use crate::value_json::{put_bytes, put_contents, put_typed};
@@ -28,6 +28,10 @@ pub fn entry(entry: &Entry, keys_only: bool) -> Map<String, Value> {
     }
     if let Some(expires_at) = entry.expires_at {
         object.insert("expires_at".to_owned(), json!(expires_at.0));
+    }
+    if let Some(lease) = entry.lease {
+        let id = if lease == LeaseId::LINKED { "linked".to_owned() } else { lease.to_string() };
+        object.insert("lease".to_owned(), json!(id));
     }
     object
 }
