@@ -12,6 +12,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod audit_policy;
+mod history_advice;
 pub(crate) mod jwt;
 mod leases;
 mod metered;
@@ -343,7 +344,9 @@ impl Authorizer {
         if !access.is_enabled() {
             return Ok(());
         }
-        Ok(check_all(&|need| user.authorize(need))?)
+        Ok(check_all(&|need| {
+            user.authorize(need).map_err(|error| history_advice::name_owner(error, need))
+        })?)
     }
 
     fn identify<'a>(
