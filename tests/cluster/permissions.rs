@@ -104,6 +104,7 @@ async fn users_do_what_their_roles_allow() {
     bob.expect_failure("user add eve", "admin").await;
     bob.expect_failure("token create", "admin").await;
     dev.expect_failure("user remove admin", "no user would be left").await;
+    check_layers_need_only_their_own_grants(&dev, &bob).await;
 
     let set = dev.run_with_stdin("user passwd bob --password-file -", b"secret\n").await;
     assert_eq!(set.code, 0, "{set:?}");
@@ -147,6 +148,28 @@ async fn users_do_what_their_roles_allow() {
     dev.expect(0, "user remove admin").await;
     dev.expect_failure("auth enable", "quorate user add NAME --role root").await;
     dev.stop().await;
+}
+
+/// `bob` has the role `app`.
+async fn check_layers_need_only_their_own_grants(admin: &Cli, bob: &Cli) {
+    admin
+        .run_all(&[
+            "put h/base/db local",
+            "put h/stg/db stage",
+            "put h/prod/db hidden",
+            "role grant app --prefix h/base/ read",
+            "role grant app --prefix h/stg/ read",
+        ])
+        .await;
+    assert_eq!(bob.expect(0, "config show h --layers base,stg").await.text(), "db = stage");
+    bob.expect(4, "config diff h --layers base --to-layers base,stg --exit-code").await;
+    bob.expect_failure("config show h --layers base,prod", "--prefix h/prod/ read").await;
+    for line in ["config show h", "config history h"] {
+        let refused = bob.expect_failure(line, "--prefix h/ read").await;
+        assert!(!refused.stderr.contains(".quorate/"), "{refused:?}");
+    }
+    admin.expect(0, "role grant app --prefix h/ read").await;
+    bob.expect(0, "config show h").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,7 @@ use quorate_client::config::{Change, Config, explain_layers, merge_layers, split
 use quorate_client::secrets::Secrets;
 
 use super::level::ReadLevel;
-use super::read::{no_keys_error, values, warn_of_empty_layers};
+use super::read::{layer_values, no_keys_error, warn_of_empty_layers};
 use super::{BundleArgs, preview};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -128,12 +128,17 @@ async fn compare(
 ) -> Result<bool, CliError> {
     let to_config = args.level.config(client, args.to.as_ref().unwrap_or(&args.prefix))?;
     let to_layers = if args.to_layers.is_empty() { &args.layers } else { &args.to_layers };
-    let stored = stored_values(config, args.step).await?;
     // Two stacks of one prefix come from one snapshot.
-    let to_stored = if (to_config.prefix(), args.to_step) == (config.prefix(), args.step) {
+    let is_one_state = (to_config.prefix(), args.to_step) == (config.prefix(), args.step);
+    let mut layers = args.layers.clone();
+    if is_one_state && !layers.is_empty() {
+        layers.extend_from_slice(to_layers);
+    }
+    let stored = stored_values(config, args.step, &layers).await?;
+    let to_stored = if is_one_state {
         stored.clone()
     } else {
-        stored_values(&to_config, args.to_step).await?
+        stored_values(&to_config, args.to_step, to_layers).await?
     };
     warn_of_empty_layers(output, &stored, &args.layers);
     warn_of_empty_layers(output, &to_stored, to_layers);
@@ -171,8 +176,9 @@ async fn compare(
 async fn stored_values(
     config: &Config,
     step: Option<u64>,
+    layers: &[String],
 ) -> Result<BTreeMap<Bytes, Bytes>, CliError> {
-    let values = values(config, step).await?;
+    let values = layer_values(config, step, layers).await?;
     if values.is_empty() && step.is_none() {
         return Err(no_keys_error(config));
     }

@@ -186,6 +186,20 @@ pub(super) async fn values(
     Ok(values.collect())
 }
 
+/// Like [`values`], but the current state needs permission only for `layers`, if there are any. Keys outside of
+/// them may then be missing.
+pub(super) async fn layer_values(
+    config: &Config,
+    step: Option<u64>,
+    layers: &[String],
+) -> Result<BTreeMap<Bytes, (Bytes, Option<u64>)>, CliError> {
+    if step.is_some() || layers.is_empty() {
+        return values(config, step).await;
+    }
+    let stored = config.read_layers(layers).await?;
+    Ok(stored.into_iter().map(|(key, value)| (key, (value, None))).collect())
+}
+
 pub(super) fn no_keys_error(config: &Config) -> CliError {
     CliError::refused(
         Exit::NotFound,
@@ -197,7 +211,7 @@ pub(super) fn no_keys_error(config: &Config) -> CliError {
 pub(super) async fn show(args: ShowArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = args.level.config(&client, &args.prefix)?;
-    let mut values = values(&config, args.step).await?;
+    let mut values = layer_values(&config, args.step, &args.layers).await?;
     if !args.reveal {
         let secrets = client.secrets().await?;
         for (key, (value, _)) in &mut values {

@@ -15,6 +15,7 @@ mod draft;
 mod error;
 mod history_gc;
 mod key_steps;
+mod layer_reads;
 mod layers;
 mod layout;
 mod live;

@@ -466,7 +466,7 @@ impl Config {
     }
 }
 
-fn check_read_size(bytes: usize) -> Result<(), ConfigError> {
+pub(super) fn check_read_size(bytes: usize) -> Result<(), ConfigError> {
     if bytes > CONFIG_READ_MAX_BYTES {
         return Err(ConfigError::TooLarge {
             what: "bytes under the prefix",
