@@ -12,6 +12,9 @@ use crate::tree::{DEPTH_MAX, DocumentError, Form, Kind, Map, Node, Scalar, TOO_D
 const WRITTEN_MAX_BYTES: usize = 64 << 20;
 
 pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
+    // The parser would keep the CRLF of a line end inside a multi-line string.
+    let text = text.replace("\r\n", "\n");
+    let text = text.as_str();
     let syntax_error = |offset: usize, problem: &str| {
         let (line, column) = position_after(text.get(..offset.min(text.len())).unwrap_or_default());
         DocumentError::Syntax { line, column, problem: problem.to_owned() }

@@ -18,6 +18,13 @@ fn check(name: &str, text: &str, expected: &str) {
 }
 
 #[test]
+fn line_ends_in_toml_strings_are_line_feeds() {
+    check("a.toml", "m = \"\"\"\na\nb\"\"\"\n", r#"{"m":"a\nb"}"#);
+    check("a.toml", "m = '''\na\nb'''\n", r#"{"m":"a\nb"}"#);
+    check("a.toml", r#"m = "a\r\nb""#, r#"{"m":"a\r\nb"}"#);
+}
+
+#[test]
 fn yaml_documents_merge_unless_they_conflict() {
     check("a.yaml", "---\n---\na: 1\n---\n# end\n", r#"{"a":1}"#);
     check("a.yml", "a: {b: 1}\nv: 1\n---\na: {c: 2}\nv: 1\n", r#"{"a":{"b":1,"c":2},"v":1}"#);
