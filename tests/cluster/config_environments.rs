@@ -50,6 +50,10 @@ async fn environments_are_compared_traced_and_exported() {
     assert_eq!(text("ls").await, "app/\nready");
     assert_eq!(text("ls --all").await, ".quorate/\napp/\nready");
 
+    write(cluster.dir(), "merged.yaml", "a: &d\n  x: 1\n  y: 2\nb:\n  <<: *d\n");
+    cli.run_all(&["config apply merged merged.yaml", "delete merged/b/x"]).await;
+    cli.expect_stderr(0, "config export merged rewritten.yaml", "lacks its comments").await;
+
     write(cluster.dir(), "t.j2", "{{ get('app/db') }}");
     for line in [
         "config show app --layers base,one,two",

@@ -233,7 +233,8 @@ fn replace_value(node: &Node, value: &str) -> Node {
                 Node::Tagged(Tagged { node: Node::text(text), ..(**tagged).clone() }.into())
             })
         }
-        Node::List(_) | Node::Map(_) => None,
+        Node::List(_) => parse(value, Form::Json).ok().filter(|it| matches!(it, Node::List(_))),
+        Node::Map(_) => None,
     };
     same_type.unwrap_or_else(|| infer_type(value))
 }
@@ -354,6 +355,10 @@ mod tests {
         let changed = "v: 1.20\nmode: 0644\nkey: !secret b\nn: many\n";
         let document = nest(&bundle(changed, Form::Yaml), Some(&source)).unwrap();
         assert_eq!(document, parse(changed, Form::Yaml).unwrap());
+
+        let source = parse("hosts: [a, b]\n", Form::Yaml).unwrap();
+        let spaced = BTreeMap::from([(Bytes::from("hosts"), Bytes::from(r#"["a", "c"]"#))]);
+        assert_eq!(line(&nest(&spaced, Some(&source)).unwrap()), r#"{"hosts":["a","c"]}"#);
     }
 
     #[test]

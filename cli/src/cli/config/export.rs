@@ -19,7 +19,7 @@ use super::read::{no_keys_error, values};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
-use crate::cli::output::write_private_file;
+use crate::cli::output::{Output, write_private_file};
 
 /// Values by relative key, each with its revision if known.
 type Values = BTreeMap<Bytes, (Bytes, Option<u64>)>;
@@ -63,7 +63,8 @@ pub(super) async fn run(args: ExportArgs, session: Session) -> Result<(), CliErr
             return Err(TransferError::TargetExists { path: args.path }.into());
         }
         Some(form) => {
-            let text = document_text(form, &values, source(&config, args.step).await?)?;
+            let applied = source(&config, args.step).await?;
+            let text = document_text(form, &values, applied, &output)?;
             write_document(&args.path, &text, &marks_in(form, &values, &secrets))?;
         }
         None => export_dir(&args.path, &values, has_secrets.then_some(secrets))?,
@@ -124,12 +125,20 @@ fn document_text(
     form: SettingsForm,
     values: &Values,
     source: Option<(SettingsForm, String, Node)>,
+    output: &Output,
 ) -> Result<String, CliError> {
     let original = source.as_ref().filter(|(source_form, ..)| *source_form == form);
     let edited = |wanted: &Node| form.edit(&original?.1, wanted);
+    let warn_if_rewritten = |is_rewritten: bool| {
+        if is_rewritten && original.is_some() {
+            output.notice("warning: the changes do not fit the layout of the applied file, so the export lacks its comments and formatting");
+        }
+    };
     let SettingsForm::Document(document_form) = form else {
         let text = flat_text(form, values)?;
-        return Ok(form.parse(&text).ok().as_ref().and_then(edited).unwrap_or(text));
+        let in_place = form.parse(&text).ok().as_ref().and_then(edited);
+        warn_if_rewritten(in_place.is_none());
+        return Ok(in_place.unwrap_or(text));
     };
     let keys = values.iter().map(|(key, (value, _))| (key, value));
     let document =
@@ -140,6 +149,7 @@ fn document_text(
     let has_values =
         |text: &String| form.parse(text).is_ok_and(|parsed| flatten(&parsed) == flatten(&document));
     let text = edited(&document).filter(has_values);
+    warn_if_rewritten(text.is_none());
     text.map_or_else(|| write(&document, document_form), Ok).map_err(|error| {
         let hint = "export to a .json file or a directory instead";
         CliError::refused(Exit::Failed, error.to_string(), hint)
