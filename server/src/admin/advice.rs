@@ -481,8 +481,7 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         };
         remedies.push(remedy);
     }
-    // The only node of a cluster has no peers that could reject its data.
-    if node.alarms.is_empty() && cluster.nodes.len() > 1 {
+    if node.alarms.is_empty() {
         remedies.extend(for_old_copies(node));
         remedies.push(cluster.for_lost_data(NodeId(id)));
     }
@@ -604,9 +603,6 @@ mod tests {
         assert_eq!(commands(3, 2, down)[1], "quorate salvage --help");
         let scaled_down = |node: &mut NodeStatus| (node.reachable, node.draining) = (false, true);
         assert_eq!(commands(4, 1, scaled_down)[0], "quorate node drain 1 --cancel");
-
-        let claimed = |node: &mut NodeStatus| node.trouble = "another cluster calls it".to_owned();
-        assert!(commands(1, 1, claimed).is_empty());
 
         let full = |node: &mut NodeStatus| (node.disk_free_bytes, node.disk_total_bytes) = (5, 100);
         assert_eq!(commands(4, 1, full)[1], "quorate node drain 1");
