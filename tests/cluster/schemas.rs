@@ -75,6 +75,23 @@ async fn schema_is_enforced_on_all_write_paths() {
     check_concurrent_writes(&cluster).await;
     check_rejected_steps(&cluster).await;
     check_expiring_settings(&cluster).await;
+    check_staged_values(&cluster).await;
+}
+
+/// A write must not uncover an invalid value that a rollout has staged in a lower layer.
+async fn check_staged_values(cluster: &Cluster) {
+    cluster
+        .run_all(&["put live/base/workers 4", "put live/prod/workers 8", "put live/prod/a b"])
+        .await;
+    let schema = br#"{"properties":{"workers":{"maximum":64}}}"#;
+    cluster.run_with_stdin("config schema set live - --layers base,prod", schema).await;
+    let staged = ".quorate/config/prefix/live%2Fbase/staged/1/put/workers";
+    // The nodes soon delete the staged keys of a rollout that does not exist.
+    wait_until("the delete to be refused", READY_TIMEOUT, async || {
+        cluster.run_all(&["put live/prod/workers 8", &format!("put {staged} 99")]).await;
+        cluster.run("delete live/prod/workers").await.stderr.contains("a rollout is running")
+    })
+    .await;
 }
 
 /// A new document schema reports a setting that expires, and an apply of the same value makes it permanent.

@@ -6,20 +6,22 @@
 //! be such a transaction is refused.
 
 mod guarded;
+mod staged;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::RaftNode;
 use quorate_schema::{DOCUMENT_KEYS_MAX, DOCUMENT_MAX_BYTES};
-use quorate_types::config_keys::document_version_key;
-use quorate_types::{boxed_future, stable_hash};
+use quorate_types::config_keys::{CONFIG_FOLDERS, document_version_key};
+use quorate_types::{Reason, boxed_future, stable_hash};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout_at;
 
 use self::guarded::{Version, as_transaction, guard, unguard, writes_of, written_keys};
+use self::staged::{apply_staged, staging_prefix};
 use crate::operations::Operations;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -98,11 +100,28 @@ impl Documents {
         for document in &documents {
             // The version first: it then changes with every write that the scans may have missed.
             versions.push(self.version(name, document, reads).await?);
-            let stored = self.settings(name, document, &writes, reads).await?;
+            let mut prefixes = document.directories();
+            let mut stored = self.settings(name, document, &prefixes, &writes, reads).await?;
             let checked = self.schemas.check(options, context.deadline, |checker| {
                 checker.document(document, &stored, &writes)
             });
             checked.await?;
+
+            prefixes.insert(document.prefix.clone());
+            let staging = prefixes.iter().map(|prefix| staging_prefix(prefix)).collect();
+            let staged = self.settings(name, document, &staging, &writes, reads).await?;
+            if !staged.is_empty() {
+                prefixes.iter().for_each(|prefix| apply_staged(prefix, &staged, &mut stored));
+                let checked = self.schemas.check(options, context.deadline, |checker| {
+                    checker.document(document, &stored, &writes)
+                });
+                checked.await.map_err(|error| match error.reason() {
+                    Some(Reason::SchemaViolated) => document.refusal(&format!(
+                        "and a rollout is running; finish or abort it first. With its values, {error}"
+                    )),
+                    _ => error,
+                })?;
+            }
         }
         Ok(Some(CheckedWrite { versions, _turn: turn }))
     }
@@ -144,19 +163,20 @@ impl Documents {
         Ok(Version { prefix: document.prefix.clone(), key, revision })
     }
 
-    /// Reads the plain values of a document's layers, at the default level, which is linearizable.
+    /// Reads the plain values under some prefixes of a document, at the default level, which is linearizable.
     async fn settings(
         &self,
         keyspace: &str,
         document: &Document,
+        prefixes: &BTreeSet<String>,
         writes: &Writes,
         context: Context,
     ) -> Result<BTreeMap<Bytes, Bytes>, GatewayError> {
         let (mut settings, mut bytes) = (BTreeMap::new(), 0);
-        for directory in document.directories() {
+        for prefix in prefixes {
             let mut scan = v1::ScanRequest {
                 keyspace: keyspace.to_owned(),
-                prefix: directory.into(),
+                prefix: prefix.clone().into(),
                 consistency: Some(v1::Consistency::default()),
                 ..v1::ScanRequest::default()
             };
@@ -172,7 +192,10 @@ impl Documents {
                         Ok(()) | Err(_) => drop(settings.insert(entry.key, entry.value)),
                     }
                 }
-                if settings.len() > DOCUMENT_KEYS_MAX || bytes > DOCUMENT_MAX_BYTES {
+                // A rollout's staged keys are bounded by the size of a step.
+                let is_staging = prefix.starts_with(CONFIG_FOLDERS);
+                if !is_staging && (settings.len() > DOCUMENT_KEYS_MAX || bytes > DOCUMENT_MAX_BYTES)
+                {
                     return Err(document.refusal(&format!(
                         "which can check at most {DOCUMENT_KEYS_MAX} keys and {DOCUMENT_MAX_BYTES} bytes; drop it, \
                          and set schemas on smaller prefixes"
