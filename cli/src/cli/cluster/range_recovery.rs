@@ -31,8 +31,8 @@ const OLD_COPY_WARNING: &str = "A node that was restored from a snapshot has the
   quorate range recover 2 --yes
 
 Use this only if the missing nodes will not return with their data. The command shows what may be
-lost and which transactions may be kept in part, and changes nothing until you confirm it. Each range
-then continues from the replica with the longest log, and gets its other replicas back in the
+lost and which transactions may be kept in part, and changes nothing until you confirm it. Each
+range then continues from the replica with the longest log, and gets its other replicas back in the
 background. Other ranges serve throughout.")]
 pub(in crate::cli) struct RecoverArgs {
     /// Range IDs, as shown by `quorate ranges` [default: all ranges without a majority]

@@ -20,6 +20,7 @@ use crate::cli::output::Output;
 
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("other").required(true).multiple(true).args(["path", "step", "to", "to_layers", "to_step"]))]
+#[command(override_usage = "quorate config diff [OPTIONS] <PREFIX> [PATH]")]
 #[command(after_help = "Example:
   quorate config diff app ./conf.d
   quorate config diff app app.yaml --prune --exit-code

@@ -49,16 +49,16 @@ A directory is imported as one key per file, named by its relative path. A JSON 
 key per line: {\"key\":…,\"value\":…}, with key_base64 and value_base64 for bytes that are not
 UTF-8. The output of `quorate export`, and of `scan` and `get` with --output json, is accepted with
 all its fields: expires_at (microseconds since 1970), siblings, counter, set, map, expiring. Unknown
-fields are rejected, and so is a key with a lease. Unchanged keys are not rewritten, so an import can
-be interrupted and run again.
+fields are rejected, and so is a key with a lease. Unchanged keys are not rewritten, so an import
+can be interrupted and run again.
 
 With --key-field, each record of a .csv, .tsv, .ndjson or .jsonl file is stored as a JSON object.
 A table needs a header row. Without --key-field, the key is in its column `key`; if its only other
 column is `value`, that is stored as it is.
 
 The output of `consul kv export` and `etcdctl get -w json` is recognized by its content. Flags,
-revisions, leased keys and Consul's directory keys are not imported. An etcd snapshot, which may be in
-a .zip, keeps its leases and revisions, and is imported into the keyspace `etcd`.
+revisions, leased keys and Consul's directory keys are not imported. An etcd snapshot, which may be
+in a .zip, keeps its leases and revisions, and is imported into the keyspace `etcd`.
 
 Any file may be compressed with gzip, or come from a pipe. It is then copied to $TMPDIR first.")]
 pub(in crate::cli) struct ImportArgs {
