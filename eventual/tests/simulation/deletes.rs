@@ -134,6 +134,9 @@ fn stand_ins_alone_never_show_absence() {
         // existing values.
         let rung = rung(Copies::One, Duration::from_secs(1));
         let delete = write_request(SIBLINGS, key(2), Update::Delete, rung);
+        let refused = stand_in.write(&delete).await;
+        assert!(matches!(refused, Err(EventualError::AbsenceUnknown { .. })), "{refused:?}");
+        put(2, "of a stand-in", 3).await.unwrap();
         stand_in.write(&delete).await.unwrap();
         assert_unknown(read(&stand_in, SIBLINGS, key(2), Copies::One).await);
     });

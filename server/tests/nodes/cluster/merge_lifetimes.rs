@@ -166,6 +166,7 @@ fn a_put_keeps_the_ttl_of_its_session_or_fails_without_an_effect() {
         world.create("ks", mixed("siblings")).await;
         world.await_filled("ks").await;
         world.call(0, put("ks", "k", "permanent")).await;
+        sleep(Duration::from_secs(1)).await;
         let (leader, [alone, _]) = world.followers("ks", "k").await;
         world.isolate(alone);
         sleep(Duration::from_secs(5)).await;
