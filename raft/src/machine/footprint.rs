@@ -249,10 +249,14 @@ impl<'a> Footprint<'a> {
     }
 
     /// Whether it reads or changes values for a client, and so evaluates its keys at its own time. A put that replaces
-    /// all values does not look at them.
+    /// all values does not look at them, but its coordinator's expiry may have passed.
     pub(crate) fn evaluates_keys(&self) -> bool {
-        let is_blind =
-            |access: Access<'_>| matches!(access, Access::Put(write) if write.seen.is_empty());
+        let expires = |delta: &Bytes| Delta::decode(delta).is_ok_and(|it| it.expiry.is_some());
+        let is_blind = |access: Access<'_>| match access {
+            Access::Put(write) => write.seen.is_empty(),
+            Access::Update(update) => update.change.is_none() && !update.deltas.iter().any(expires),
+            Access::Read | Access::Delete | Access::Modify => false,
+        };
         self.role != Role::Removal
             && (self.needs_clock || self.accesses().any(|(_, access)| !is_blind(access)))
     }
