@@ -432,14 +432,13 @@ fn incompatibility(
         ))
     } else if is_copy && local.history.is_zero() {
         Some(format!("a copy must keep history; run `quorate keyspace alter {name} --history 5m`"))
-    } else if let Some(mark) = own_mark.filter(|_| is_copy) {
+    } else {
+        let mark = own_mark.filter(|_| is_copy)?;
         Some(format!(
             "`{mark}` is marked secret in this cluster, but not in the source, so the copy would store its \
              values unencrypted; run `quorate config secret mark {mark} --keyspace {name}` in the other \
              cluster, or `quorate config secret unmark {mark} --keyspace {name}` in this one"
         ))
-    } else {
-        None
     }
 }
 

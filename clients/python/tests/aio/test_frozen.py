@@ -32,9 +32,12 @@ async def test_an_established_connection_to_a_frozen_endpoint_is_abandoned(clust
     key, level = "frozen/established", "eventual:one"
     async with quorate.aio.connect(cluster.endpoints) as client:
         # Eventual requests stay with the first endpoint.
-        await client.put(key, "before", level=level)
+        before = await client.put(key, "before", level=level)
         with cluster.frozen(cluster.endpoints[0]):
-            await client.put(key, "after", level=level, timeout=TIMEOUT_SECONDS)
+            # Without a context, the retry would first wait until the abandoned attempt can erase nothing.
+            await client.put(
+                key, "after", level=level, context=before.receipt.context, timeout=TIMEOUT_SECONDS
+            )
 
 
 async def test_an_increment_that_was_sent_to_a_frozen_endpoint_is_not_resent(cluster):

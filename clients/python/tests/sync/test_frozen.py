@@ -33,9 +33,10 @@ def test_an_established_connection_to_a_frozen_endpoint_is_abandoned(cluster):
     key, level = "frozen/established", "eventual:one"
     with quorate.connect(cluster.endpoints) as client:
         # Eventual requests stay with the first endpoint.
-        client.put(key, "before", level=level)
+        before = client.put(key, "before", level=level)
         with cluster.frozen(cluster.endpoints[0]):
-            client.put(key, "after", level=level, timeout=TIMEOUT_SECONDS)
+            # Without a context, the retry would first wait until the abandoned attempt can erase nothing.
+            client.put(key, "after", level=level, context=before.receipt.context, timeout=TIMEOUT_SECONDS)
 
 
 def test_an_increment_that_was_sent_to_a_frozen_endpoint_is_not_resent(cluster):
