@@ -34,9 +34,10 @@ def test_an_established_connection_to_a_frozen_endpoint_is_abandoned(cluster):
     with quorate.connect(cluster.endpoints) as client:
         # Eventual requests stay with the first endpoint.
         before = client.put(key, "before", level=level)
+        context = before.receipt.context
         with cluster.frozen(cluster.endpoints[0]):
             # Without a context, the retry would first wait until the abandoned attempt can erase nothing.
-            client.put(key, "after", level=level, context=before.receipt.context, timeout=TIMEOUT_SECONDS)
+            client.put(key, "after", level=level, context=context, timeout=TIMEOUT_SECONDS)
 
 
 def test_an_increment_that_was_sent_to_a_frozen_endpoint_is_not_resent(cluster):
