@@ -73,7 +73,7 @@ impl TransferError {
         let hint = match self {
             Self::NotImportable { .. } => {
                 "use a directory, or a file whose name ends in .jsonl with \
-                 {\"key\":…,\"value\":…} on each line; records in .csv, .tsv or .ndjson need --key-field; \
+                 {\"key\":…,\"value\":…} on each line; records in CSV, TSV or JSON lines need --key-field; \
                  etcd snapshots (also in a .zip) and the output of `consul kv export` and `etcdctl get -w json` \
                  are recognized"
             }

@@ -36,7 +36,7 @@ pub use jsonl::{Line, LineError, field, object, read_line};
 pub use parts::{Leaf, Part};
 pub use path::{KeyPathError, display_key, is_jsonl};
 pub use pipelined::{Levels, PipelinedStore};
-pub use records::{RecordOptions, ValueEncoding};
+pub use records::{Quoting, RecordOptions, ValueEncoding};
 pub use rows::{content, rows};
 pub use source::{ImportOptions, SkipKind, count_items};
 pub use target::Target;

@@ -14,7 +14,7 @@ use quorate_client::{Client, ReadOptions, ScanOptions};
 use quorate_proto::options::from_wire;
 use quorate_transfer::{
     self as transfer, ImportOptions, ImportSummary, Input, Levels, Observer, PipelinedStore,
-    RecordOptions, SkipKind, Target, TransferError, ValueEncoding,
+    Quoting, RecordOptions, SkipKind, Target, TransferError, ValueEncoding,
 };
 use quorate_types::config_keys::CONFIG_FOLDERS;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, format_duration};
@@ -68,7 +68,7 @@ pub(in crate::cli) struct ImportArgs {
     /// Prefix to prepend to each key
     #[arg(long, value_name = "P")]
     prefix: Option<OsString>,
-    /// Field or column that holds each record's key
+    /// Field or column that holds each record's key; in JSON also a path, such as '_id.$oid'
     #[arg(long, value_name = "NAME", conflicts_with = "from_etcd")]
     key_field: Option<String>,
     /// Column of a table to store as text even if it looks like numbers; repeatable
@@ -77,8 +77,8 @@ pub(in crate::cli) struct ImportArgs {
     /// Decimal separator of a table's numbers, which may then group thousands
     #[arg(long, value_name = "CHAR", value_parser = [".", ","], conflicts_with = "from_etcd")]
     decimal_separator: Option<String>,
-    /// Whether quotes enclose the cells of a table (on) or are text (off) [default: on, unless that is ambiguous]
-    #[arg(long, value_name = "MODE", value_parser = ["on", "off"], conflicts_with = "from_etcd")]
+    /// Whether quotes enclose the cells of a table (on), do so and are escaped as \" (backslash), or are text (off) [default: on, unless that is ambiguous]
+    #[arg(long, value_name = "MODE", value_parser = ["on", "backslash", "off"], conflicts_with = "from_etcd")]
     quoting: Option<String>,
     /// How the values in a JSON list of keys and values are written [default: base64 if the entries have Consul's `flags`]
     #[arg(long, value_name = "ENCODING", value_parser = ["base64", "text"], conflicts_with = "from_etcd")]
@@ -169,7 +169,11 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
         records: RecordOptions {
             key_field: args.key_field,
             text_fields: args.text_field,
-            quoting: args.quoting.map(|mode| mode == "on"),
+            quoting: args.quoting.map(|mode| match mode.as_str() {
+                "on" => Quoting::On,
+                "backslash" => Quoting::Backslash,
+                _ => Quoting::Off,
+            }),
             decimal_separator: args.decimal_separator.and_then(|it| it.chars().next()),
             value_encoding: args.value_encoding.map(|name| match name.as_str() {
                 "base64" => ValueEncoding::Base64,

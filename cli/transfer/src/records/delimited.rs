@@ -5,11 +5,14 @@ use std::io::{BufRead, Bytes};
 
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 
-use super::read_error;
+use super::{Quoting, read_error};
 use crate::jsonl::{LineError, utf8};
 
 /// Maximum number of cells in a row, as in a spreadsheet.
 const COLUMNS_MAX: usize = 16_384;
+
+const ESCAPES: &str =
+    "the quotes are unbalanced; if the file escapes them as \\\", pass --quoting backslash";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -24,8 +27,7 @@ enum State {
 pub(super) struct Rows<R> {
     bytes: Bytes<R>,
     delimiter: u8,
-    /// Whether a quote at the start of a cell encloses it. Otherwise quotes are text.
-    has_quoting: bool,
+    quoting: Quoting,
     previous: u8,
     lines_read: u64,
     /// The line on which the last row started, counted from 1.
@@ -33,8 +35,8 @@ pub(super) struct Rows<R> {
 }
 
 impl<R: BufRead> Rows<R> {
-    pub fn new(reader: R, delimiter: u8, has_quoting: bool) -> Self {
-        Self { bytes: reader.bytes(), delimiter, has_quoting, previous: 0, lines_read: 0, line: 0 }
+    pub fn new(reader: R, delimiter: u8, quoting: Quoting) -> Self {
+        Self { bytes: reader.bytes(), delimiter, quoting, previous: 0, lines_read: 0, line: 0 }
     }
 
     /// Returns the next row that is not blank, or `None` at the end.
@@ -50,10 +52,14 @@ impl<R: BufRead> Rows<R> {
     fn read_row(&mut self) -> Result<Option<Vec<String>>, LineError> {
         let fail = |problem: &str| Err(LineError::Field(problem.to_owned()));
         let (mut row, mut cell, mut state) = (Vec::new(), Vec::new(), State::Start);
+        // Whether the previous byte is a backslash that may escape this one.
+        let mut is_after_backslash = false;
+        let mut has_escaped_quote = false;
         self.line = self.lines_read + 1;
         for size_bytes in 0..VALUE_MAX_BYTES_CAP {
             let byte = match self.bytes.next() {
                 Some(byte) => byte.map_err(read_error)?,
+                None if state == State::Quoted && has_escaped_quote => return fail(ESCAPES),
                 None if state == State::Quoted => {
                     return fail("a quote is not closed; if quotes are text, pass --quoting off");
                 }
@@ -62,7 +68,16 @@ impl<R: BufRead> Rows<R> {
             };
             let previous = std::mem::replace(&mut self.previous, byte);
             self.lines_read += u64::from(byte == b'\r' || (byte == b'\n' && previous != b'\r'));
+            let is_escaped = is_after_backslash
+                && (matches!(byte, b'"' | b'\\')
+                    || byte == self.delimiter && state != State::Quoted);
+            is_after_backslash = byte == b'\\' && !is_escaped && self.quoting == Quoting::Backslash;
+            has_escaped_quote |= (previous, byte, self.quoting) == (b'\\', b'"', Quoting::On);
             match (state, byte) {
+                _ if is_escaped => {
+                    cell.pop();
+                    cell.push(byte);
+                }
                 (State::Quoted, b'"') => state = State::Closed,
                 // A line break within a cell does not depend on the file's line endings.
                 (State::Quoted, b'\n') if previous == b'\r' => {}
@@ -79,7 +94,7 @@ impl<R: BufRead> Rows<R> {
                     cell.clear();
                     state = State::Start;
                 }
-                (State::Start, b'"') if self.has_quoting => {
+                (State::Start, b'"') if self.quoting != Quoting::Off => {
                     (cell, state) = (Vec::new(), State::Quoted)
                 }
                 (State::Closed, b'"') if previous == b'"' => {
@@ -87,6 +102,7 @@ impl<R: BufRead> Rows<R> {
                     state = State::Quoted;
                 }
                 (State::Closed, b' ') => {}
+                (State::Closed, _) if has_escaped_quote => return fail(ESCAPES),
                 (State::Closed, _) => {
                     return fail(
                         "text follows a closing quote; within quotes, write \" as \"\", or pass --quoting off",

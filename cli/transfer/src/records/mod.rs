@@ -25,7 +25,7 @@ use json_stream::JsonStream;
 /// How records become keys and values.
 #[derive(Clone, Debug, Default)]
 pub struct RecordOptions {
-    /// The field that holds each record's key. The whole record is then the value.
+    /// The field that holds each record's key, or its path in JSON, such as `_id.$oid`. The whole record is then the value.
     pub key_field: Option<String>,
     /// Columns of a table that stay text, even if they look like numbers.
     pub text_fields: Vec<String>,
@@ -33,10 +33,21 @@ pub struct RecordOptions {
     pub decimal_separator: Option<char>,
     /// Whether quotes enclose the cells of a table, or are text. `None`: they enclose cells, but a cell that looks
     /// like several rows is an error in TSV, and is reported in CSV.
-    pub quoting: Option<bool>,
+    pub quoting: Option<Quoting>,
     /// How the values in a JSON list of keys and values are written. `None`: in base64 if the entry has Consul's
     /// `flags`; any other entry with a value is an error.
     pub value_encoding: Option<ValueEncoding>,
+}
+
+/// What a quote in a table means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quoting {
+    /// Quotes enclose a cell, within which a quote is doubled.
+    On,
+    /// Quotes are text.
+    Off,
+    /// Like `On`, but a backslash also escapes a quote, a backslash or a delimiter, as in Cassandra's exports.
+    Backslash,
 }
 
 /// How a JSON string represents a value.
@@ -97,7 +108,7 @@ impl Format {
             // A record can start with the same field as etcd's response.
             (_, Some(b'{')) if is_unnamed && options.key_field.is_some() => Ok(Self::JsonLines),
             (Some(format), _) => Ok(Self::Dump(format)),
-            (None, Some(b'{')) if is_unnamed => Ok(Self::JsonLines),
+            (None, Some(b'{')) if is_unnamed || options.key_field.is_some() => Ok(Self::JsonLines),
             (None, _) if is_unnamed => Ok(Self::Table),
             (None, _) => Err(TransferError::NotImportable { path: input.name().to_owned() }),
         }
@@ -170,24 +181,37 @@ fn json_lines(input: &Input, key_field: Option<String>) -> Result<Records, Trans
 /// Stores a JSON object as written, under the text or the digits of one of its members.
 fn json_record(line: &[u8], key_field: &str) -> Result<ParsedLine, LineError> {
     let line = jsonl::utf8(line)?.trim_start_matches('\u{feff}');
-    let (mut key, mut names, mut duplicate) = (None, HashSet::new(), None);
-    let is_object = members(line.as_bytes(), |name, json| {
-        if name == key_field {
-            key = Some(json);
-        }
+    let (mut names, mut duplicate) = (HashSet::new(), None);
+    let is_object = members(line.as_bytes(), |name, _| {
         duplicate = names.replace(name).or(duplicate.take());
     });
-    let problem = match (key, duplicate) {
+    let problem = match (field_of(line, key_field), duplicate) {
         _ if !is_object => "expected one complete JSON object per line".to_owned(),
         (_, Some(name)) => format!("duplicate field `{name}`"),
         (None, _) => format!("the record has no field `{key_field}`"),
         (Some(json), _) if json.starts_with(['{', '[', 'n', 't', 'f']) => {
-            format!("the key field `{key_field}` must be a string or a number")
+            let mut advice = String::new();
+            members(json.as_bytes(), |name, _| {
+                advice =
+                    format!("; name a field within it, as in --key-field '{key_field}.{name}'");
+            });
+            format!("the key field `{key_field}` must be a string or a number{advice}")
         }
         (Some("\"\""), _) => format!("the key field `{key_field}` is empty"),
         (Some(json), _) => return Ok(plain(jsonl::text_of(json)?, line.to_owned())),
     };
     Err(LineError::Field(problem))
+}
+
+/// The JSON of an object's member with this name, or else of a nested one with this dotted path.
+fn field_of<'a>(object: &'a str, path: &str) -> Option<&'a str> {
+    let (mut named, mut nested) = (None, None);
+    members(object.as_bytes(), |name, json| match path.strip_prefix(&*name) {
+        Some("") => named = Some(json),
+        Some(rest) if rest.starts_with('.') => nested = nested.or(field_of(json, &rest[1..])),
+        Some(_) | None => {}
+    });
+    named.or(nested)
 }
 
 fn plain(key: String, value: String) -> ParsedLine {

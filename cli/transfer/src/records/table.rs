@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use super::columns::{Column, Notation, quoted};
 use super::delimited::{Rows, is_blank};
-use super::{Record, RecordOptions, Records, invalid, plain};
+use super::{Quoting, Record, RecordOptions, Records, invalid, plain};
 use crate::input::{Input, Text};
 use crate::{LineError, ParsedLine, TransferError};
 
@@ -16,7 +16,7 @@ const HEADER_SEARCH_ROWS: usize = 50;
 /// The first row that names the key field.
 struct Header {
     delimiter: u8,
-    has_quoting: bool,
+    quoting: Quoting,
     line: u64,
     rows_before: usize,
     cells: Vec<String>,
@@ -42,10 +42,10 @@ fn position(cells: &[String], name: &str) -> Option<usize> {
 }
 
 /// Finds the header, and the delimiter that splits it into the most cells.
-fn find_header(input: &Input, key_field: &str, has_quoting: bool) -> Result<Header, TransferError> {
+fn find_header(input: &Input, key_field: &str, quoting: Quoting) -> Result<Header, TransferError> {
     let (mut headers, mut widest, mut unreadable) = (Vec::new(), Vec::new(), None);
     for delimiter in DELIMITERS {
-        let mut rows = Rows::new(input.text()?, delimiter, has_quoting);
+        let mut rows = Rows::new(input.text()?, delimiter, quoting);
         for rows_before in 0..HEADER_SEARCH_ROWS {
             let cells = match rows.next_row() {
                 Ok(Some(cells)) => cells,
@@ -61,7 +61,7 @@ fn find_header(input: &Input, key_field: &str, has_quoting: bool) -> Result<Head
             if let Some(key) = position(&cells, key_field) {
                 headers.push(Header {
                     delimiter,
-                    has_quoting,
+                    quoting,
                     line: rows.line,
                     rows_before,
                     cells,
@@ -86,7 +86,7 @@ pub(super) fn open(input: &Input, options: &RecordOptions) -> Result<Records, Tr
     let header = find_header(
         input,
         options.key_field.as_deref().unwrap_or("key"),
-        options.quoting.unwrap_or(true),
+        options.quoting.unwrap_or(Quoting::On),
     )?;
     let mut notices = Vec::new();
     if header.rows_before > 0 {
@@ -181,7 +181,7 @@ impl Table {
 
     /// Opens the rows after the header.
     fn body(&self, input: &Input) -> Result<Rows<Text>, TransferError> {
-        let mut rows = Rows::new(input.text()?, self.header.delimiter, self.header.has_quoting);
+        let mut rows = Rows::new(input.text()?, self.header.delimiter, self.header.quoting);
         for _ in 0..=self.header.rows_before {
             rows.next_row().map_err(|error| invalid(input.name(), error.to_string()))?;
         }

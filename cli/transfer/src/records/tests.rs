@@ -114,7 +114,7 @@ fn titles_totals_and_amounts_are_reported() {
 
 #[test]
 fn stray_quotes_do_not_merge_rows() {
-    let quoting = |is_on| RecordOptions { quoting: Some(is_on), ..by_id() };
+    let quoting = |mode| RecordOptions { quoting: Some(mode), ..by_id() };
     for text in [
         "id\ta\n1\t\"x\n2\t24\"\n",
         "id\ta\tb\r\n1\t\"x\ty\r\n2\t24\"\tz",
@@ -123,9 +123,35 @@ fn stray_quotes_do_not_merge_rows() {
     ] {
         let error = read("a.tsv", text, &by_id()).unwrap_err();
         assert!(error.contains("--quoting off"), "{text}: {error}");
-        assert_eq!(read("a.tsv", text, &quoting(false)).unwrap().len(), 2);
-        assert_eq!(read("a.tsv", text, &quoting(true)).unwrap().len(), 1);
+        assert_eq!(read("a.tsv", text, &quoting(Quoting::Off)).unwrap().len(), 2);
+        assert_eq!(read("a.tsv", text, &quoting(Quoting::On)).unwrap().len(), 1);
     }
+}
+
+#[test]
+fn escaped_quotes_need_the_option_that_the_error_names() {
+    let options = RecordOptions { quoting: Some(Quoting::Backslash), ..by_id() };
+    for (cell, json) in [
+        (r#""a 5\" nail""#, r#""a 5\" nail""#),
+        (r#""5\"""#, r#""5\"""#),
+        (r#""\"C:\\\" \d""#, r#""\"C:\\\" \\d""#),
+    ] {
+        let text = format!("id,note\r\na,{cell}\r\n");
+        let error = read("a.csv", &text, &by_id()).unwrap_err();
+        assert!(error.ends_with("--quoting backslash"), "{cell}: {error}");
+        let expected = pair("a", &format!(r#"{{"id":"a","note":{json}}}"#));
+        assert_eq!(read("a.csv", &text, &options).unwrap(), [expected]);
+    }
+}
+
+#[test]
+fn key_of_a_record_may_be_a_nested_field() {
+    let by = |field: &str| RecordOptions { key_field: Some(field.to_owned()), ..by_id() };
+    let record = r#"{"_id":{"$oid":"01ab"},"a.b":"x","a":{"b":"y"}}"#;
+    let error = read("a.json", record, &by("_id")).unwrap_err();
+    assert!(error.ends_with("--key-field '_id.$oid'"), "{error}");
+    assert_eq!(read("a.json", record, &by("_id.$oid")).unwrap(), [pair("01ab", record)]);
+    assert_eq!(read("a.json", record, &by("a.b")).unwrap(), [pair("x", record)]);
 }
 
 #[test]
