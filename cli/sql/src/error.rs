@@ -41,6 +41,9 @@ pub enum SqlError {
     /// The caller cancelled the query.
     #[error("the query was cancelled")]
     Cancelled,
+    /// The query ran for longer than the session's `statement_timeout`.
+    #[error("the query exceeded the statement timeout")]
+    TimedOut,
     /// The cluster rejected a read or did not respond.
     #[error(transparent)]
     Client(#[from] ClientError),
@@ -65,6 +68,7 @@ impl SqlError {
             ),
             Self::Unsupported { hint, .. } => Some(hint),
             Self::Memory => Some("select less data, or raise `quorate sql --memory-max-bytes`"),
+            Self::TimedOut => Some("select less data, or raise it with SET statement_timeout"),
             Self::Local(_) => Some("large sorts need free disk space in $TMPDIR"),
             Self::Invalid(_)
             | Self::Data(_)

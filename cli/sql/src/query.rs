@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
@@ -72,8 +73,13 @@ impl Query {
     pub(crate) async fn start(self, reader: Reader) -> Result<Rows, SqlError> {
         let (sender, parts) = mpsc::channel(1);
         let reader = Arc::new(reader);
-        let running =
-            QueryHandle { messages: parts, reader: Arc::clone(&reader), has_ended: false };
+        let limit = self.settings.statement_timeout;
+        let running = QueryHandle {
+            messages: parts,
+            reader: Arc::clone(&reader),
+            has_ended: false,
+            time_left: if limit.is_zero() { Duration::MAX } else { limit },
+        };
         let work = move || {
             let send = |part| sender.blocking_send(Ok(part)).map_err(|_| SqlError::Cancelled);
             let end = self.run(&reader, &send).map(|()| QueryMessage::End);

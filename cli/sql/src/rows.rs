@@ -1,9 +1,11 @@
 //! Streams a result from the query's thread in batches, with backpressure.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pgwire::api::Type;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
 use crate::error::SqlError;
 use crate::reader::Reader;
@@ -38,6 +40,8 @@ pub(crate) struct QueryHandle {
     pub(crate) messages: mpsc::Receiver<Result<QueryMessage, SqlError>>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) has_ended: bool,
+    /// What remains of the statement timeout. The time for which the caller does not read does not count.
+    pub(crate) time_left: Duration,
 }
 
 impl QueryHandle {
@@ -47,7 +51,14 @@ impl QueryHandle {
         }
         // A truncated result must not look complete.
         let truncated = || SqlError::Invalid("the query ended before its last row".to_owned());
-        let message = self.messages.recv().await.ok_or_else(truncated)??;
+        let started = Instant::now();
+        let received = timeout(self.time_left, self.messages.recv()).await.ok();
+        self.time_left = self.time_left.saturating_sub(started.elapsed());
+        let Some(message) = received.filter(|_| !self.time_left.is_zero()) else {
+            self.reader.cancel();
+            return Err(SqlError::TimedOut);
+        };
+        let message = message.ok_or_else(truncated)??;
         self.has_ended = matches!(message, QueryMessage::End);
         Ok(message)
     }

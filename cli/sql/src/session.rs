@@ -61,7 +61,7 @@ impl Session {
         }
     }
 
-    /// Sets `level` or `at` as `SET` does, and makes the value the default that `RESET` restores.
+    /// Sets `level`, `at` or `statement_timeout` as `SET` does, and makes the value the default that `RESET` restores.
     ///
     /// # Errors
     ///

@@ -2,9 +2,10 @@
 //! Postgres clients send and query.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_client::ReadOptions;
-use quorate_types::{Ladder, Level, Revision};
+use quorate_types::{Ladder, Level, Revision, format_duration, parse_duration};
 
 use crate::error::SqlError;
 use crate::text::isolation_error;
@@ -27,7 +28,7 @@ const IGNORED: [(&str, &str); 9] = [
     ("timezone", "UTC"),
 ];
 /// Settings whose value is fixed.
-const FIXED: [(&str, &str); 13] = [
+const FIXED: [(&str, &str); 12] = [
     ("client_encoding", "UTF8"),
     ("default_transaction_isolation", "read committed"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -39,7 +40,6 @@ const FIXED: [(&str, &str); 13] = [
     ("server_version", SERVER_VERSION),
     ("server_version_num", "150000"),
     ("standard_conforming_strings", "on"),
-    ("statement_timeout", "0"),
     ("transaction_isolation", "read committed"),
 ];
 
@@ -49,6 +49,9 @@ pub(crate) struct Settings {
     pub(crate) read: ReadOptions,
     /// The session's initial options, which `RESET` restores.
     defaults: ReadOptions,
+    /// How long a query may run. Zero: without a limit.
+    pub(crate) statement_timeout: Duration,
+    default_statement_timeout: Duration,
     parse_time: TimeParser,
     others: BTreeMap<String, String>,
 }
@@ -58,14 +61,17 @@ impl Settings {
         Self {
             read: ReadOptions::default(),
             defaults: ReadOptions::default(),
+            statement_timeout: Duration::ZERO,
+            default_statement_timeout: Duration::ZERO,
             parse_time,
             others: BTreeMap::new(),
         }
     }
 
-    /// Makes the current level and read time the defaults that `RESET` restores.
+    /// Makes the current level, read time and timeout the defaults that `RESET` restores.
     pub(crate) fn save_defaults(&mut self) {
         self.defaults = self.read.clone();
+        self.default_statement_timeout = self.statement_timeout;
     }
 
     /// Whether the session's time zone is UTC, which queries always use.
@@ -78,6 +84,7 @@ impl Settings {
 
     pub(crate) fn reset(&mut self) {
         self.read = self.defaults.clone();
+        self.statement_timeout = self.default_statement_timeout;
         self.others.clear();
     }
 
@@ -94,6 +101,8 @@ impl Settings {
                 let at = (self.parse_time)(text).map_err(invalid)?;
                 self.read.at = Some(at.max(Revision(1)));
             }
+            ("statement_timeout", None) => self.statement_timeout = self.default_statement_timeout,
+            ("statement_timeout", Some(text)) => self.statement_timeout = duration(text)?,
             (_, None) if find(&IGNORED, &name).is_some() => drop(self.others.remove(&name)),
             (_, Some(text)) if find(&IGNORED, &name).is_some() => {
                 self.others.insert(name, text.to_owned());
@@ -117,6 +126,7 @@ impl Settings {
         Ok(match name.as_str() {
             "level" => (self.read.ladder.as_ref()).map_or("default".to_owned(), Ladder::to_string),
             "at" => (self.read.at).map_or("default".to_owned(), |at| at.0.to_string()),
+            "statement_timeout" => format_duration(self.statement_timeout),
             _ => {
                 let overridden = self.others.get(&name).map(String::as_str);
                 let found = overridden.or(find(&IGNORED, &name)).or(find(&FIXED, &name));
@@ -142,6 +152,13 @@ fn find(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
 
 fn unknown(name: &str) -> SqlError {
     SqlError::Invalid(format!("unknown setting `{name}`; Quorate's own settings are level and at"))
+}
+
+/// Parses a duration as Postgres writes it: `500` (milliseconds), `5s` or `1 min`.
+fn duration(text: &str) -> Result<Duration, SqlError> {
+    let text = text.replace(' ', "").replace("min", "m");
+    let parsed = text.parse::<u32>().map(|it| Duration::from_millis(it.into()));
+    parsed.or_else(|_| parse_duration(&text)).map_err(|error| SqlError::Invalid(error.to_string()))
 }
 
 fn ladder(text: &str) -> Result<Ladder, SqlError> {

@@ -166,9 +166,11 @@ impl From<SqlError> for CliError {
             | SqlError::NoColumn(_)
             | SqlError::Unsupported { .. } => Exit::Usage,
             SqlError::NoTable(_) => Exit::NotFound,
-            SqlError::Memory | SqlError::Local(_) | SqlError::NeedsRows | SqlError::Cancelled => {
-                Exit::Failed
-            }
+            SqlError::Memory
+            | SqlError::Local(_)
+            | SqlError::NeedsRows
+            | SqlError::Cancelled
+            | SqlError::TimedOut => Exit::Failed,
         };
         Self::refused(exit, error.to_string(), error.hint().unwrap_or_default())
     }

@@ -95,6 +95,17 @@ async def with_asyncpg():
             await (await connection.cursor(f"{ENDLESS} SELECT i FROM n")).fetch(1)
     await connection.close()
 
+    # A pool resets each connection that it takes back, to the settings with which it connected.
+    settings = {"statement_timeout": "60000", "quorate.level": "serializable"}
+    async with asyncpg.create_pool(URL, min_size=1, max_size=1, server_settings=settings) as pool:
+        try:
+            await pool.execute(f"SET level = stale; SET statement_timeout = 100; {ENDLESS} SELECT count(*) FROM n")
+            raise AssertionError("an endless query has ended")
+        except asyncpg.QueryCanceledError as error:
+            assert "statement timeout" in str(error)
+        assert await pool.fetchval("SHOW statement_timeout") == "1m"
+        assert await pool.fetchval("SHOW quorate.level") == "serializable"
+
 
 def with_sqlalchemy():
     engine = sqlalchemy.create_engine(URL.replace("postgresql", "postgresql+psycopg"))

@@ -30,10 +30,11 @@ const UNSUPPORTED_TABLES: [&str; 10] = [
     "pg_trigger",
 ];
 /// Functions that return NULL: they describe missing features, or sizes, which are unknown.
-const ALWAYS_NULL: [&str; 9] = [
+const ALWAYS_NULL: [&str; 10] = [
     "array_to_string",
     "col_description",
     "obj_description",
+    "pg_advisory_unlock_all",
     "pg_get_constraintdef",
     "pg_get_expr",
     "pg_get_serial_sequence",

@@ -23,7 +23,7 @@ impl From<SqlError> for PgWireError {
             SqlError::Memory => "53200",
             SqlError::Local(_) => "58000",
             SqlError::NeedsRows => "XX000",
-            SqlError::Cancelled => "57014",
+            SqlError::Cancelled | SqlError::TimedOut => "57014",
             SqlError::Client(error) if error.reason() == Some(Reason::RevisionCollected) => "72000",
             SqlError::Client(error) => match error.code() {
                 Code::PermissionDenied | Code::Unauthenticated => "42501",

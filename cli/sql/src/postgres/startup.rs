@@ -73,7 +73,10 @@ impl Connection {
             _ => return Err(fatal("08P01", "expected a startup message".to_owned())),
         }
         let options = client.metadata().get("options").cloned().unwrap_or_default();
-        for (name, value) in settings(&options) {
+        // Drivers such as asyncpg send each setting as a parameter of its own.
+        let mut parameters = client.metadata().clone();
+        parameters.retain(|name, _| name == "statement_timeout" || name.starts_with("quorate."));
+        for (name, value) in settings(&options).into_iter().chain(parameters) {
             let set = self.session.lock().await.set_default(&name, &value);
             set.map_err(|error| fatal("22023", error.to_string()))?;
         }

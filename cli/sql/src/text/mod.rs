@@ -113,6 +113,9 @@ impl Statement {
             ["rollback" | "abort", ..] => Command::NoOp("ROLLBACK"),
             ["release", ..] => Command::NoOp("RELEASE"),
             ["deallocate", ..] => Command::NoOp("DEALLOCATE"),
+            // Connection pools send these. A session has neither named cursors nor notifications.
+            ["close", "all"] => Command::NoOp("CLOSE CURSOR ALL"),
+            ["unlisten", _] => Command::NoOp("UNLISTEN"),
             ["insert" | "update" | "delete" | "replace" | "drop" | "alter" | "truncate", ..] => {
                 return Err(read_only_error(&names[0].to_uppercase()));
             }
@@ -252,6 +255,7 @@ mod tests {
         check("SET at = DEFAULT", r#"Set("at", None)"#);
         check("describe my-keys", r#"Describe("my-keys")"#);
         check("CREATE TEMP VIEW V AS SELECT 1", "CreateView(v, V AS SELECT 1)");
+        check("UNLISTEN *", r#"NoOp("UNLISTEN")"#);
         check("BEGIN READ ONLY", r#"NoOp("BEGIN")"#);
     }
 
