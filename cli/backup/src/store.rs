@@ -1,13 +1,14 @@
 //! An object store over a directory or bucket. Object writes are atomic.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::aws::AmazonS3ConfigKey;
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode};
 use quorate_client::private_files;
 use tokio::sync::OnceCell;
 
@@ -15,14 +16,19 @@ use crate::BackupError;
 use crate::archive::is_backup_id;
 use crate::bucket::s3_builder;
 
-/// Maximum attempts to create an object when the outcome is uncertain. `object_store` itself
-/// retries only requests that are safe to repeat.
-const CREATE_ATTEMPTS: u32 = 5;
-const CREATE_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The attempts to create an object. `object_store` itself retries only requests that are safe to repeat. The last one
+/// is for file systems without hard links and buckets without conditional puts.
+const CREATE_MODES: [PutMode; 3] = [PutMode::Create, PutMode::Create, PutMode::Overwrite];
+/// A bucket must respond within this time, and then not pause for longer.
+const SILENCE_MAX: &str = "30s";
+/// The limit for a whole transfer, in which a chunk of 8 MiB needs 40 kbit/s. A broken connection fails sooner.
+const TRANSFER_TIME_MAX: &str = "30m";
 
 /// A directory or bucket that holds objects.
 pub(crate) struct Store {
-    objects: Box<dyn ObjectStore>,
+    objects: Arc<dyn ObjectStore>,
+    /// The same objects, for puts. Their response starts only after the upload, so `SILENCE_MAX` cannot apply.
+    uploads: Arc<dyn ObjectStore>,
     /// The path within the bucket.
     root: Path,
     /// The path that release 2 used instead, with `%` escapes for characters such as `ö` and `~`.
@@ -33,57 +39,75 @@ pub(crate) struct Store {
     pub(crate) url: String,
 }
 
+fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
+    Arc::new(store)
+}
+
 impl Store {
     /// Opens a store, with credentials from each provider's usual environment variables. If `create_dir`
     /// is set, creates a missing directory with mode 0700.
     pub(crate) fn open(url: &str, create_dir: bool) -> Result<Store, BackupError> {
-        fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
-            Box::new(store)
-        }
         quorate_tls::install_crypto_provider();
         let (scheme, rest) = url.split_once("://").unwrap_or(("file", url));
         let (bucket, mut path) = rest.split_once('/').unwrap_or((rest, ""));
-        let objects = match &*scheme.to_ascii_lowercase() {
-            "s3" => {
-                let variables = std::env::vars_os().filter_map(|(name, value)| {
-                    name.into_string().ok().zip(value.into_string().ok())
-                });
-                s3_builder(bucket, variables)?.build().map(boxed)
+        let scheme = scheme.to_ascii_lowercase();
+        if scheme == "file" {
+            if create_dir {
+                let result = private_files::create_dir_all(rest.as_ref());
+                result.map_err(BackupError::external(format!("create {rest}")))?;
+                // Some file systems have no permissions.
+                let _ = private_files::restrict_entries(rest.as_ref(), is_backup_id);
             }
-            "gs" => GoogleCloudStorageBuilder::from_env().with_url(url).build().map(boxed),
-            "az" => MicrosoftAzureBuilder::from_env().with_url(url).build().map(boxed),
-            "file" => {
-                if create_dir {
-                    let result = private_files::create_dir_all(rest.as_ref());
-                    result.map_err(BackupError::external(format!("create {rest}")))?;
-                    // Some file systems have no permissions.
-                    let _ = private_files::restrict_entries(rest.as_ref(), is_backup_id);
+            std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
+            path = "";
+        }
+        let connect = |silence_max: &str| {
+            let (whole, read) = (ClientConfigKey::Timeout, ClientConfigKey::ReadTimeout);
+            let objects = match &*scheme {
+                "s3" => {
+                    let variables = std::env::vars_os().filter_map(|(name, value)| {
+                        name.into_string().ok().zip(value.into_string().ok())
+                    });
+                    s3_builder(bucket, variables)?
+                        .with_config(AmazonS3ConfigKey::Client(whole), TRANSFER_TIME_MAX)
+                        .with_config(AmazonS3ConfigKey::Client(read), silence_max)
+                        .build()
+                        .map(shared)
                 }
-                std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
-                path = "";
-                LocalFileSystem::new_with_prefix(rest)
-                    .map(|dir| boxed(dir.with_fsync(true).with_automatic_cleanup(true)))
-            }
-            _ => {
-                return Err(BackupError::refused(
-                    format!("unsupported backup location {scheme}://"),
-                    "specify a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
-                ));
-            }
+                "gs" => (GoogleCloudStorageBuilder::from_env().with_url(url))
+                    .with_config(GoogleConfigKey::Client(whole), TRANSFER_TIME_MAX)
+                    .with_config(GoogleConfigKey::Client(read), silence_max)
+                    .build()
+                    .map(shared),
+                "az" => (MicrosoftAzureBuilder::from_env().with_url(url))
+                    .with_config(AzureConfigKey::Client(whole), TRANSFER_TIME_MAX)
+                    .with_config(AzureConfigKey::Client(read), silence_max)
+                    .build()
+                    .map(shared),
+                "file" => LocalFileSystem::new_with_prefix(rest)
+                    .map(|dir| shared(dir.with_fsync(true).with_automatic_cleanup(true))),
+                _ => {
+                    return Err(BackupError::refused(
+                        format!("unsupported backup location {scheme}://"),
+                        "specify a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
+                    ));
+                }
+            };
+            objects.map_err(BackupError::external(format!("use {url}")))
         };
-        let objects = objects.map_err(BackupError::external(format!("use {url}")))?;
-        Ok(Store::new(objects, path, url))
+        let store = Store::new(connect(SILENCE_MAX)?, path, url);
+        Ok(Store { uploads: connect(TRANSFER_TIME_MAX)?, ..store })
     }
 
     /// Creates an empty store in memory.
     pub(crate) fn in_memory() -> Store {
-        let objects = Box::new(object_store::memory::InMemory::new());
-        Store::new(objects, "", "memory")
+        Store::new(shared(object_store::memory::InMemory::new()), "", "memory")
     }
 
-    fn new(objects: Box<dyn ObjectStore>, path: &str, url: &str) -> Store {
+    fn new(objects: Arc<dyn ObjectStore>, path: &str, url: &str) -> Store {
         let segments: Vec<&str> = path.split('/').filter(|it| !it.is_empty()).collect();
         Store {
+            uploads: objects.clone(),
             objects,
             root: Path::parse(segments.join("/")).unwrap_or_else(|_| Path::from(path)),
             escaped_root: Path::from(path),
@@ -123,32 +147,25 @@ impl Store {
 
     /// Returns once the object is durable.
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
-        let put = self.objects.put(&self.path(name).await?, bytes.into()).await;
+        let put = self.uploads.put(&self.path(name).await?, bytes.into()).await;
         put.map(drop).map_err(|error| self.store_error("write", name, &error))
     }
 
-    /// Like `put`, but fails with [`BackupError::ConcurrentWrite`] if a different object has the name.
+    /// Like `put`, but fails with [`BackupError::ConcurrentWrite`] if a different object has the name. A
+    /// store that cannot create an object atomically is checked just before the write instead.
     pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
-        let mut attempts = 1;
-        loop {
-            let put = self
-                .objects
-                .put_opts(&self.path(name).await?, bytes.clone().into(), PutMode::Create.into())
-                .await;
+        let (path, mut result) = (self.path(name).await?, Ok(()));
+        for mode in CREATE_MODES {
+            let put = self.uploads.put_opts(&path, bytes.clone().into(), mode.into()).await;
             let Err(error) = put else { return Ok(()) };
             match self.get(name).await? {
                 // The write succeeded, and only the response was lost.
                 Some(existing) if existing == bytes => return Ok(()),
-                Some(_) => {
-                    return Err(BackupError::ConcurrentWrite { name: name.to_owned() });
-                }
-                None if attempts == CREATE_ATTEMPTS => {
-                    return Err(self.store_error("write", name, &error));
-                }
-                None => attempts += 1,
+                Some(_) => return Err(BackupError::ConcurrentWrite { name: name.to_owned() }),
+                None => result = Err(self.store_error("write", name, &error)),
             }
-            tokio::time::sleep(CREATE_RETRY_DELAY).await;
         }
+        result
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {
@@ -176,8 +193,6 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use object_store::memory::InMemory;
 
     use super::*;
@@ -185,7 +200,7 @@ mod tests {
     #[tokio::test]
     async fn path_is_used_as_given_unless_only_its_escaped_form_has_objects() {
         let bucket: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
-        let open = |path| Store::new(Box::new(bucket.clone()), path, "s3://b");
+        let open = |path| Store::new(bucket.clone(), path, "s3://b");
         let escaped = Path::from("zürich/old");
         bucket.put(&escaped, "1".into()).await.unwrap();
         assert_eq!(open("zürich").list("").await.unwrap(), ["old"]);
