@@ -19,6 +19,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The name of a directory with outdated data. A number follows.
 const OLD_COPY_PREFIX: &str = "old-copy-";
 
+/// The subdirectories that become outdated when a data directory is rolled back.
+const STORES: [&str; 2] = ["log", "engine"];
 /// The subdirectories of a data directory. Each may be a symbolic link to another disk.
 const SUBDIRECTORIES: [&str; 3] = ["log", "engine", "audit"];
 /// The prefixes of the names of its other entries.
@@ -74,19 +76,41 @@ fn old_copy_numbers(dir: &Path) -> Vec<u64> {
 /// The outdated data that [`set_aside`] has moved, oldest first.
 pub(crate) fn old_copies(dir: &Path) -> Vec<OldCopy> {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-    let dirs =
-        old_copy_numbers(&dir).into_iter().map(|it| dir.join(format!("{OLD_COPY_PREFIX}{it}")));
+    let parents = [dir.clone()].into_iter().chain(STORES.map(|it| dir.join(it)));
+    let mut copies = Vec::from_iter(parents.flat_map(|parent| {
+        old_copy_numbers(&parent).into_iter().map(move |number| (number, parent.clone()))
+    }));
+    copies.sort_by_key(|(number, _)| *number);
+    let dirs = copies.into_iter().map(|(number, it)| it.join(format!("{OLD_COPY_PREFIX}{number}")));
     dirs.map(|dir| OldCopy { bytes: disk_usage_bytes(&dir), dir }).collect()
 }
 
-/// Moves outdated data into a new subdirectory, without deleting anything. Returns that directory.
-pub(crate) fn set_aside(dir: &Path) -> io::Result<PathBuf> {
-    let number = old_copy_numbers(dir).last().map_or(1, |last| last + 1);
-    let aside = dir.join(format!("{OLD_COPY_PREFIX}{number}"));
-    private_files::create_dir_all(&aside)?;
-    let mut existing = ["log", "engine"].into_iter().filter(|part| dir.join(part).exists());
-    existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))?;
-    Ok(aside)
+/// Moves outdated data into new subdirectories, without deleting anything. Returns those directories.
+///
+/// A store that has a disk of its own stays there, with its old files. The first directory then links to those.
+pub(crate) fn set_aside(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let stores = STORES.map(|it| dir.join(it));
+    let numbers = stores.iter().map(PathBuf::as_path).chain([dir]).flat_map(old_copy_numbers);
+    let name = format!("{OLD_COPY_PREFIX}{}", numbers.max().unwrap_or(0) + 1);
+    let mut created = vec![dir.join(&name)];
+    private_files::create_dir_all(&created[0])?;
+    for part in STORES.into_iter().filter(|part| dir.join(part).exists()) {
+        let (store, target) = (dir.join(part), dir.join(&name).join(part));
+        // A mount point cannot be renamed.
+        if !store.is_symlink() && std::fs::rename(&store, &target).is_ok() {
+            continue;
+        }
+        let aside = store.join(&name);
+        private_files::create_dir_all(&aside)?;
+        std::os::unix::fs::symlink(Path::new("..").join(part).join(&name), target)?;
+        for entry in std::fs::read_dir(&store)?.collect::<io::Result<Vec<_>>>()? {
+            if !entry.file_type()?.is_dir() {
+                std::fs::rename(entry.path(), aside.join(entry.file_name()))?;
+            }
+        }
+        created.push(aside);
+    }
+    Ok(created)
 }
 
 /// Warns if the engine's file system keeps the space of deleted data.
@@ -96,5 +120,42 @@ pub(crate) fn check_file_system(engine_dir: &Path) {
         tracing::warn!(
             "{dir} is on btrfs, which may not return the space of deleted data; prefer ext4 or XFS"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn store_behind_a_link_stays_on_its_disk() {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = dir.path();
+        std::os::unix::fs::symlink(disk.path(), dir.join("engine")).unwrap();
+        for number in 1..=2 {
+            fs::create_dir(dir.join("log")).unwrap();
+            for file in ["log/a", "engine/b"] {
+                fs::write(dir.join(file), [number]).unwrap();
+            }
+            set_aside(dir).unwrap();
+            assert!(dir.join("engine").is_symlink());
+            assert!(!dir.join("engine/b").exists() && !dir.join("log").exists());
+            assert_eq!(fs::read(dir.join(format!("old-copy-{number}/log/a"))).unwrap(), [number]);
+            assert_eq!(
+                fs::read(disk.path().join(format!("old-copy-{number}/b"))).unwrap(),
+                [number]
+            );
+            assert_eq!(
+                fs::read(dir.join(format!("old-copy-{number}/engine/b"))).unwrap(),
+                [number]
+            );
+        }
+        let listed = Vec::from_iter(old_copies(dir).into_iter().map(|it| it.dir));
+        let expected = ["old-copy-1", "engine/old-copy-1", "old-copy-2", "engine/old-copy-2"];
+        assert_eq!(listed, expected.map(|it| dir.join(it)));
     }
 }

@@ -284,7 +284,8 @@ pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
                 let aside = crate::data_dir::set_aside(&options.dir);
                 let aside = aside
                     .map_err(|source| ServerError::Dir { dir: options.dir.clone(), source })?;
-                let aside = aside.display();
+                let aside =
+                    Vec::from_iter(aside.iter().map(|it| it.display().to_string())).join(" and ");
                 tracing::warn!(target: LOG_TARGET, "moved an old copy of this node's data to {aside}, which can be deleted");
             }
         }
