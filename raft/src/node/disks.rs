@@ -70,6 +70,13 @@ pub enum DiskFault {
     Duplicate,
 }
 
+impl DiskFault {
+    /// Whether the directory has outdated data of this cluster.
+    pub(crate) fn is_old_copy(self) -> bool {
+        matches!(self, DiskFault::OldCopy { .. } | DiskFault::Superseded)
+    }
+}
+
 /// Compares a disk as its process found it (`reported`) with the earlier record of it (`recorded`).
 pub(crate) fn check_disk(reported: &Disk, recorded: &Disk) -> Option<DiskFault> {
     // A stored record has no ID if the peer ran a release without disk IDs.

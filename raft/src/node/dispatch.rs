@@ -125,13 +125,6 @@ fn is_replica_message(body: &Body) -> bool {
         )
 }
 
-/// Whether a barred peer is passing on the writes that it acknowledged before it learned that its disk is an old copy.
-fn is_handoff_of_old_copy(body: &Body, fault: DiskFault) -> bool {
-    let Body::Eventual(request) = body else { return false };
-    matches!(fault, DiskFault::OldCopy { .. } | DiskFault::Superseded)
-        && matches!(&request.request, Some(Request::HandOver(it)) if it.is_from_old_copy)
-}
-
 /// Whether the message is addressed to one specific replica, rather than to any replica of the range on the
 /// node.
 fn is_for_specific_replica(body: &Body) -> bool {
@@ -187,7 +180,8 @@ impl Inner {
         let Some(body) = envelope.body else { return };
         let range = RangeId(envelope.group);
         let barred = if is_replica_message(&body) { self.disks.peer_fault(from) } else { None };
-        let barred = barred.filter(|fault| !is_handoff_of_old_copy(&body, *fault));
+        let barred = barred
+            .filter(|fault| !(fault.is_old_copy() && self.is_last_handoff(from, range, &body)));
         match (barred, envelope.response) {
             // A barred peer's responses count neither as votes nor as acknowledgements.
             (Some(fault), true) => {
@@ -218,6 +212,22 @@ impl Inner {
                 self.refuse(from, range, envelope.id, "the disk is full");
             }
             (None, false) => self.dispatch(from, range, envelope.id, body),
+        }
+    }
+
+    /// Whether a message of an old copy passes on the writes that it acknowledged before it was barred, or confirms
+    /// those of this node. It may confirm them for a range that was recovered from it, because it keeps that range.
+    fn is_last_handoff(&self, from: NodeId, range: RangeId, body: &Body) -> bool {
+        match body {
+            Body::Eventual(request) => {
+                matches!(&request.request, Some(Request::HandOver(it)) if it.is_from_old_copy)
+            }
+            Body::EventualResponse(it) => {
+                matches!(it.response, Some(wire::eventual_response::Response::Stored(_)))
+                    && !self.membership.is_member()
+                    && self.catalog.borrow().awaits_old_copy(range, from)
+            }
+            _ => false,
         }
     }
 

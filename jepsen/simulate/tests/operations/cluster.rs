@@ -59,8 +59,13 @@ impl Cluster {
 
     /// A new client, as each run of a command has.
     pub fn client(&self, keyspace: &str) -> Client {
+        self.client_of(0..self.len(), keyspace)
+    }
+
+    /// A new client that is given only these nodes.
+    pub fn client_of(&self, nodes: impl IntoIterator<Item = usize>, keyspace: &str) -> Client {
         let options = ClientOptions {
-            endpoints: (0..self.len()).map(|at| self.address(at)).collect(),
+            endpoints: nodes.into_iter().map(|at| self.address(at)).collect(),
             keyspace: keyspace.to_owned(),
             timeout: TIMEOUT,
             ..ClientOptions::default()

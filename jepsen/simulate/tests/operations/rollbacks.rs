@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_client::WriteOptions;
 use quorate_raft::{Departure, OldCopy};
 use quorate_simulate::{node_index, wait_until};
 use quorate_storage::disk::{Disk, SimDisk};
@@ -68,6 +69,64 @@ fn last_replica_continues_from_an_old_copy() {
             Ok(())
         });
     }
+}
+
+/// Each has the only replica of a keyspace, and accepts a write for the other's while it is cut off.
+#[test]
+fn old_copies_take_each_others_writes() {
+    scenario(5, async |cluster| {
+        let mode = "eventual".parse().unwrap();
+        let options = KeyspaceOptions { mode, replication: 1, ..Default::default() };
+        let mut holders: Vec<(usize, String)> = Vec::new();
+        for name in (0..).map(|number| format!("single-{number}")) {
+            let client = cluster.client(&name);
+            client.admin().create_keyspace(&name, &options).await.unwrap();
+            client.put("early", "v").await.unwrap();
+            cluster.await_catalog().await?;
+            let catalog = cluster.nodes.process(0).unwrap().raft.catalog();
+            let holder = catalog.keyspace(&name).unwrap().ranges[0].replicas[0];
+            if holders.iter().all(|(at, _)| *at != node_index(holder)) {
+                holders.push((node_index(holder), name));
+            }
+            if holders.len() == 2 {
+                break;
+            }
+        }
+        write(cluster, "old").await;
+        let snapshots =
+            Vec::from_iter(holders.iter().map(|it| cluster.nodes.disk(it.0).snapshot()));
+        // Every node logs a change of the catalog.
+        for name in ["later-1", "later-2"] {
+            cluster.client(name).admin().create_keyspace(name, &options).await.unwrap();
+            write(cluster, "new").await;
+        }
+        let mut restored = Vec::new();
+        for ((at, _), snapshot) in holders.iter().zip(snapshots) {
+            cluster.replace_disk(*at, snapshot);
+            cluster.nodes.isolate(*at);
+        }
+        for ((at, _), (_, other)) in holders.iter().zip(holders.iter().rev()) {
+            restored.push(cluster.start_node(*at).await?.raft);
+            sleep(SETTLE_TIME).await;
+            let at_one = WriteOptions { ladder: "eventual:one".parse().ok(), ..Default::default() };
+            cluster.client_of([*at], other).put_with("late", "v", at_one).await.unwrap();
+        }
+        cluster.nodes.network.heal();
+        sleep(SETTLE_TIME * 3).await;
+        cluster.recover_ranges().await?;
+        for node in &restored {
+            assert_eq!(timeout(TIMEOUT, node.await_departure()).await, Ok(Departure::Restart));
+        }
+        holders.iter().for_each(|(at, _)| cluster.crash(*at));
+        cluster.start().await?;
+        for (at, name) in &holders {
+            for key in ["early", "late"] {
+                let got = cluster.client_of([*at], name).get(key).await.unwrap();
+                assert!(got.entry.is_some(), "{name} {key}");
+            }
+        }
+        Ok(())
+    });
 }
 
 #[test]

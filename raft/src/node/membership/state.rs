@@ -121,10 +121,7 @@ impl MemberState {
 
     /// Whether the directory has outdated data of this cluster.
     pub(super) fn is_old_copy(&self) -> bool {
-        matches!(
-            self.status,
-            MemberStatus::Barred(DiskFault::OldCopy { .. } | DiskFault::Superseded)
-        )
+        matches!(self.status, MemberStatus::Barred(fault) if fault.is_old_copy())
     }
 
     /// Why the process does not serve, and how to fix it.
