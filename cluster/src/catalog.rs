@@ -485,7 +485,7 @@ pub(crate) fn with_ranges(
     if base.keyspaces.iter().any(|k| k.name == name) {
         return Err(CatalogError::KeyspaceExists(name.to_string()));
     }
-    let ring = CatalogView::new(base.clone())?.ring_for_new_ranges(options.replication);
+    let ring = CatalogView::new(base.clone())?.ring_for_new_ranges(options.replication, &[]);
     if ring.nodes().len() < usize::from(options.replication) {
         let nodes = ring.nodes().len();
         return Err(CatalogError::TooFewNodes { requested: options.replication, nodes });
@@ -522,7 +522,7 @@ pub(crate) fn with_ranges(
     if next.ranges.len() > RANGES_MAX {
         return Err(CatalogError::TooManyRanges);
     }
-    regions::place_new_keyspace(&mut next, name)?;
+    regions::place_new_keyspace(&mut next, name, &[])?;
     Ok(next)
 }
 
@@ -610,31 +610,10 @@ pub fn with_replica_replaced(
     replacement: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
     let view = CatalogView::new(base.clone())?;
-    if let Some(current) = view.moves(range).current {
-        return Err(CatalogError::Refused(format!(
-            "range {range} is moving from node {} to node {}; retry when the move has finished",
-            current.from, current.to
-        )));
-    }
-    splits::check_not_changing(base, range)?;
+    replacement::check_is_settled(&view, range)?;
     replacement::check_not_shared(&view, range, old, replacement)?;
     let mut next = next_epoch(base);
-    let mut is_new = false;
-    let mut replace = |list: &mut Vec<u64>| {
-        for member in list.iter_mut().filter(|m| **m == old.0) {
-            *member = replacement.0;
-            is_new = true;
-        }
-    };
-    if range == RangeId::META {
-        replace(&mut next.meta_voters);
-    }
-    for existing in next.ranges.iter_mut().filter(|r| r.id == range.0) {
-        replace(&mut existing.replicas);
-    }
-    if is_new {
-        moves::assign_replacement_number(&mut next, range, replacement);
-    }
+    moves::replace_replica(&mut next, range, old, replacement);
     Ok(next)
 }
 

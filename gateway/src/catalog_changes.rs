@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_cluster::regions::place_new_keyspace;
 use quorate_proto::internal::Catalog;
 use quorate_proto::options::OptionsError;
 use quorate_proto::v1;
 use quorate_raft::{RaftNode, UpdateError};
-use quorate_types::{Effect, KeyspaceOptions, MISSING_NODES_METADATA, Reason, Splitting, Survive};
+use quorate_types::{
+    Effect, KeyspaceOptions, MISSING_NODES_METADATA, NodeId, Reason, Splitting, Survive,
+};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -20,13 +23,24 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Computes the next catalog from the current one. It is called again if the catalog changes concurrently.
 pub type CatalogChange<'a> = &'a (dyn Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync);
 
-/// Commits a change that concerns the keyspace `name`.
+/// Commits a change that concerns the keyspace `name`. The keyspaces that it creates avoid the nodes that are down.
 pub(crate) async fn change_catalog(
     node: &RaftNode,
     deadline: Instant,
     name: &str,
     change: CatalogChange<'_>,
 ) -> Result<Arc<CatalogView>, GatewayError> {
+    let change = |base: &Catalog| {
+        let mut next = change(base)?;
+        let mut down =
+            Vec::from_iter(base.nodes.iter().filter(|it| !it.removed).map(|it| NodeId(it.id)));
+        down.retain(|it| !node.is_routable(*it));
+        let created = next.keyspaces.iter().filter(|it| it.id >= base.next_keyspace);
+        for name in Vec::from_iter(created.map(|it| it.name.clone())) {
+            place_new_keyspace(&mut next, &name, &down)?;
+        }
+        Ok(next)
+    };
     node.update_catalog(deadline, change).await.map_err(|error| match error {
         UpdateError::Refused(refused) => catalog_error(refused),
         UpdateError::TimedOut => GatewayError::ChangeUnknown { name: name.to_owned() },

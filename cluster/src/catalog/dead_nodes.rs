@@ -81,10 +81,14 @@ impl CatalogView {
         }
     }
 
-    /// The ring that places new ranges. It has dead nodes only if the others are too few.
-    pub(crate) fn ring_for_new_ranges(&self, replication: u8) -> Ring {
-        let needs_dead = self.available_nodes().count() < usize::from(replication);
-        self.filtered_ring(|node| !node.draining && (needs_dead || !self.is_dead(node.id)))
+    /// The ring that places new ranges. It has only as many nodes that are dead or `down` as the others lack.
+    pub(crate) fn ring_for_new_ranges(&self, replication: u8, down: &[NodeId]) -> Ring {
+        let mut nodes = Vec::from_iter(self.staying_nodes().map(|node| node.id));
+        let rank = |node: &NodeId| (self.is_dead(*node), down.contains(node));
+        nodes.sort_by_key(rank);
+        let running = nodes.partition_point(|node| rank(node) == (false, false));
+        nodes.truncate(running.max(replication.into()));
+        self.filtered_ring(|node| nodes.contains(&node.id))
     }
 }
 

@@ -48,7 +48,7 @@ pub fn with_keyspace_created(
     set_automatic(&mut next, name, !settings.chooses_replication)?;
     apply_and_check(&mut next, name, settings, &[])?;
     if settings.geography.is_some() {
-        place_new_keyspace(&mut next, name)?;
+        place_new_keyspace(&mut next, name, &[])?;
     }
     let view = CatalogView::new(next.clone())?;
     match view.keyspace(name).and_then(|it| view.replication_for_members(it)) {

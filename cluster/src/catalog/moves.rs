@@ -378,13 +378,18 @@ pub(crate) fn clear_handoffs(catalog: &mut wire::Catalog, node: NodeId) {
     }
 }
 
-/// Gives the replacement of a lost replica a number that its range has never used.
-pub(crate) fn assign_replacement_number(
+/// Puts `replacement` in the place of a lost replica, if the range still lists that, with a number that the range has
+/// never used.
+pub(crate) fn replace_replica(
     catalog: &mut wire::Catalog,
     range: RangeId,
+    old: NodeId,
     replacement: NodeId,
 ) {
-    if let Some(RangeReplicasMut { moves, .. }) = range_replicas(catalog, range) {
+    if let Some(RangeReplicasMut { replicas, moves }) = range_replicas(catalog, range)
+        && let Some(replica) = replicas.iter_mut().find(|it| **it == old.0)
+    {
+        *replica = replacement.0;
         moves.count += 1;
         moves.brought.insert(replacement.0, moves.count);
     }

@@ -12,10 +12,14 @@ pub use self::space::Space;
 use crate::catalog::moves::{NO_NODE, after_moves, is_pending, with_replica_change};
 use crate::catalog::{CatalogError, CatalogView, NodeView};
 
-/// Maximum number of concurrent moves to or from one node.
+/// Maximum number of concurrent moves of large replicas to or from one node.
 const MOVES_PER_NODE_MAX: usize = 2;
 /// The same limit while the cluster serves client traffic.
 const MOVES_UNDER_LOAD_MAX: usize = 1;
+/// This many moves of small replicas count as one. They take a few round trips, and next to no bandwidth.
+const SMALL_MOVES: usize = 32;
+/// A replica is small if it is known to need at most this much space.
+const SMALL_REPLICA_BYTES: u64 = 1 << 20;
 /// Rebalancing moves replicas to a node only if it is at least this many average ranges below its
 /// share. A few ranges never divide evenly, and each move costs a copy.
 pub const DEFICIT_MIN: f64 = 2.5;
@@ -82,6 +86,7 @@ pub struct Placement<'a> {
     view: &'a CatalogView,
     costs: &'a Costs,
     load: BTreeMap<NodeId, f64>,
+    /// In units of the move of a small replica.
     moves: BTreeMap<NodeId, usize>,
     /// The space that the moves in progress will take on each node.
     incoming_bytes: BTreeMap<NodeId, u64>,
@@ -115,15 +120,18 @@ impl<'a> Placement<'a> {
 
     fn can_start_move(&self, node: NodeId) -> bool {
         let max = if self.costs.is_under_load { MOVES_UNDER_LOAD_MAX } else { MOVES_PER_NODE_MAX };
-        self.moves.get(&node).copied().unwrap_or(0) < max
+        self.moves.get(&node).copied().unwrap_or(0) < max * SMALL_MOVES
     }
 
     fn record_move(&mut self, planned: PlannedMove) {
         let cost = self.costs.get(planned.range);
         *self.load.entry(planned.to).or_default() += cost;
         *self.load.entry(planned.from).or_default() -= cost;
-        *self.moves.entry(planned.from).or_default() += 1;
-        *self.moves.entry(planned.to).or_default() += 1;
+        let bytes = self.costs.space.range_bytes.get(&planned.range);
+        let is_small = bytes.is_some_and(|bytes| *bytes <= SMALL_REPLICA_BYTES);
+        for node in [planned.from, planned.to] {
+            *self.moves.entry(node).or_default() += if is_small { 1 } else { SMALL_MOVES };
+        }
         *self.incoming_bytes.entry(planned.to).or_default() +=
             self.costs.space.needed_bytes(planned.range);
     }
@@ -439,6 +447,35 @@ mod tests {
         let view = CatalogView::new(next).unwrap();
         assert_eq!(plan_moves(&view, &EQUAL_COSTS, |_| true), []);
         assert!(ranges_on_node(&view, NodeId(4)).contains(&planned[0].range));
+    }
+
+    #[test]
+    fn small_replicas_move_together() {
+        let drained = with_draining(&after_join(), NodeId(3), true).unwrap();
+        let view = CatalogView::new(drained).unwrap();
+        let moves = |bytes| {
+            let mut costs = Costs::default();
+            costs.space.range_bytes.extend(all_ranges(&view).into_iter().map(|it| (it, bytes)));
+            plan_moves(&view, &costs, |_| true).len()
+        };
+        assert_eq!([SMALL_REPLICA_BYTES, SMALL_REPLICA_BYTES + 1].map(moves), [17, 2]);
+    }
+
+    #[test]
+    fn new_ranges_have_as_few_replicas_as_possible_on_nodes_that_are_down() {
+        let down = [NodeId(1), NodeId(2)];
+        for (replication, expected) in [(3, 0), (4, 1), (5, 2)] {
+            let partitioning = Partitioning::Hash(16);
+            let options =
+                KeyspaceOptions { replication, partitioning, ..KeyspaceOptions::default() };
+            let base = first_catalog("c", nodes(5), &[]).unwrap();
+            let mut next = with_keyspace(&base, "h", &options).unwrap();
+            crate::catalog::regions::place_new_keyspace(&mut next, "h", &down).unwrap();
+            for range in &CatalogView::new(next).unwrap().keyspace("h").unwrap().ranges {
+                assert_eq!(range.replicas.len(), usize::from(replication));
+                assert_eq!(range.replicas.iter().filter(|it| down.contains(it)).count(), expected);
+            }
+        }
     }
 
     /// Runs planned moves until none is left, and counts them.

@@ -190,19 +190,24 @@ pub(crate) fn keyspace_of<'a>(
     found.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))
 }
 
-/// Places a new keyspace's ranges according to its policy, in the catalog change that creates it.
+/// Places a new keyspace's ranges according to its policy, in the catalog change that creates it. Avoids the nodes
+/// that are `down`, unless the others are too few.
 ///
 /// # Errors
 /// [`CatalogError::KeyspaceMissing`].
-pub fn place_new_keyspace(next: &mut wire::Catalog, name: &str) -> Result<(), CatalogError> {
+pub fn place_new_keyspace(
+    next: &mut wire::Catalog,
+    name: &str,
+    down: &[NodeId],
+) -> Result<(), CatalogError> {
     let has_policy = keyspace_mut(next, name)?.geography.is_some();
-    if !has_policy && next.nodes.iter().all(|node| node.region.is_empty()) {
+    if !has_policy && down.is_empty() && next.nodes.iter().all(|node| node.region.is_empty()) {
         return Ok(());
     }
     let view = CatalogView::new(next.clone())?;
     let keyspace = keyspace_of(&view, name)?;
     let replication = keyspace.options.replication;
-    let ring = view.ring_for_new_ranges(replication);
+    let ring = view.ring_for_new_ranges(replication, down);
     for range in next.ranges.iter_mut().filter(|it| it.keyspace == keyspace.id.0) {
         let walk = ring.place(RangeId(range.id), replication);
         let nodes = walk.primaries.iter().chain(&walk.stand_ins);
@@ -259,7 +264,7 @@ pub(crate) fn restore_geography(
     if let Some(reason) = lease_reads_problem(keyspace_of(&view, name)?) {
         return Err(CatalogError::Refused(reason));
     }
-    place_new_keyspace(next, name)
+    place_new_keyspace(next, name, &[])
 }
 
 pub(crate) fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {

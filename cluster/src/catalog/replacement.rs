@@ -7,6 +7,7 @@ use quorate_types::{NodeId, RangeId};
 
 use crate::catalog::placement::ranges_on_node;
 use crate::catalog::replica_ids::node_of;
+use crate::catalog::splits::{check_not_changing, refused};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 
 /// Setting: the node that is replacing `old`.
@@ -36,6 +37,17 @@ impl CatalogView {
         spares.sort_by_cached_key(|node| ranges_on_node(self, *node).len());
         spares
     }
+}
+
+/// Checks that a range's replicas can be replaced now.
+///
+/// # Errors
+/// [`CatalogError::Refused`] while the range moves a replica, splits or merges.
+pub fn check_is_settled(view: &CatalogView, range: RangeId) -> Result<(), CatalogError> {
+    if let Some(wire::RangeMove { from, to, .. }) = view.moves(range).current {
+        return Err(refused(format!("range {range} is moving from node {from} to node {to}")));
+    }
+    check_not_changing(view.wire(), range)
 }
 
 /// Rejects a replacement in a range that both nodes hold, which would lose a replica.

@@ -2,14 +2,16 @@
 //!
 //! For each range of the lost node, the catalog assigns the new node, which opens an empty replica. The
 //! range's leader adds it as a learner, waits until it has caught up, and then swaps the voters in one
-//! membership change. The node that received the request drives the process, one range at a time.
+//! membership change. The node that received the request drives the process, one range at a time. It follows
+//! the splits and merges that happen meanwhile.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_cluster::catalog::{self, CatalogView, RangeView};
-use quorate_cluster::placement::ranges_on_node;
-use quorate_cluster::replacement::with_replacement;
+use quorate_cluster::catalog::{self, CatalogView};
+use quorate_cluster::placement::{all_ranges, ranges_on_node};
+use quorate_cluster::replacement::{check_is_settled, with_replacement};
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::mpsc;
@@ -91,6 +93,13 @@ impl ProgressReporter<'_> {
     }
 }
 
+/// Whether a range lists the replacement, and has neither ended nor started a move, which changes the voters itself.
+fn can_change_voters(view: &CatalogView, range: RangeId, replacement: NodeId) -> bool {
+    view.replicas(range).contains(&replacement)
+        && view.moves(range).current.is_none()
+        && (range == RangeId::META || view.serves(range))
+}
+
 impl RaftNode {
     /// Replaces `old` with `replacement`, or by default with the node of an interrupted replacement, or else
     /// with a reachable spare. Reports each step to `progress`.
@@ -113,61 +122,62 @@ impl RaftNode {
             }
             recorded => recorded?,
         };
-        let view = self.await_rebuild(view, old).await?;
-        let mut ranges = Vec::new();
-        if view.meta_voters().iter().any(|n| *n == old || *n == replacement) {
-            ranges.push(RangeId::META);
-        }
-        let is_affected =
-            |r: &&RangeView| r.replicas.iter().any(|n| *n == old || *n == replacement);
-        ranges.extend(
-            view.keyspaces().iter().flat_map(|k| k.ranges.iter().filter(is_affected)).map(|r| r.id),
-        );
-        for (done, range) in ranges.iter().enumerate().filter(|_| !view.is_dead(old)) {
-            let reporter = ProgressReporter {
-                progress: &progress,
-                range: *range,
-                replacement,
-                total: ranges.len(),
-                done,
-            };
-            reporter.report("").await;
-            self.inner.replace_in_range(*range, old, replacement, &reporter).await?;
-        }
+        let done = self.replace_ranges(view, old, replacement, &progress).await?;
         self.inner.await_eventual_data(replacement).await;
         let deadline = Instant::now() + CATALOG_TIMEOUT;
         self.update_catalog(deadline, |base| Ok(catalog::with_node_removed(base, old))).await?;
         let step = format!("node {old} was permanently removed");
-        let (total, done) = (ranges.len(), ranges.len());
-        let _ = progress.send(ReplaceStep { replacement, total, done, step }).await;
+        let _ = progress.send(ReplaceStep { replacement, total: done, done, step }).await;
         Ok(replacement)
     }
 
-    /// Waits while the cluster rebuilds the replicas of `old` on its own. Returns the catalog after that.
-    async fn await_rebuild(
+    /// Replaces `old` in each range, or waits while the cluster rebuilds its replicas on its own. Returns the number of
+    /// ranges that it has processed.
+    async fn replace_ranges(
         &self,
         mut view: Arc<CatalogView>,
         old: NodeId,
-    ) -> Result<Arc<CatalogView>, ReplaceError> {
-        let (mut left, mut progressed_at) = (0, Instant::now());
-        let was_dead = view.is_dead(old);
-        while was_dead
-            && let ranges = ranges_on_node(&view, old)
-            && let Some(&range) = ranges.first()
-        {
-            if !view.is_dead(old) {
+        replacement: NodeId,
+        progress: &mpsc::Sender<ReplaceStep>,
+    ) -> Result<usize, ReplaceError> {
+        let (was_dead, mut done) = (view.is_dead(old), BTreeSet::new());
+        let (mut left, mut progressed_at) = (Vec::new(), Instant::now());
+        loop {
+            let is_left = |range: &RangeId| {
+                view.replicas(*range).iter().any(|it| [old, replacement].contains(it))
+                    && !done.contains(range)
+            };
+            let mut ranges = Vec::from_iter(all_ranges(&view).into_iter().filter(is_left));
+            if was_dead {
+                ranges = ranges_on_node(&view, old);
+            }
+            ranges.sort_by_key(|range| *range != RangeId::META);
+            let Some(&first) = ranges.first() else { return Ok(done.len()) };
+            if was_dead && !view.is_dead(old) {
                 return Err(ReplaceError::Alive(old));
             }
-            if std::mem::replace(&mut left, ranges.len()) != ranges.len() {
-                progressed_at = Instant::now();
-            } else if progressed_at.elapsed() >= STALL_TIMEOUT {
-                let problem = "the rebuild makes no progress; see `quorate status`".to_owned();
-                return Err(ReplaceError::Range { range, problem });
+            // A split may be waiting for the new voter of a range that already lists it.
+            let is_ready = |range: &&RangeId| {
+                can_change_voters(&view, **range, replacement)
+                    || check_is_settled(&view, **range).is_ok()
+            };
+            if let Some(&range) = ranges.iter().find(is_ready).filter(|_| !was_dead) {
+                let (total, done_before) = (done.len() + ranges.len(), done.len());
+                let reporter =
+                    ProgressReporter { progress, range, replacement, total, done: done_before };
+                if self.inner.replace_in_range(range, old, replacement, &reporter).await? {
+                    done.insert(range);
+                }
+            } else if ranges != left {
+                (left, progressed_at) = (ranges, Instant::now());
+            } else if progressed_at.elapsed() < STALL_TIMEOUT {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            } else {
+                let problem = "its rebuild, move, split or merge has stalled; see `quorate advise`";
+                return Err(ReplaceError::Range { range: first, problem: problem.to_owned() });
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
             view = self.catalog();
         }
-        Ok(view)
     }
 }
 
@@ -218,35 +228,40 @@ impl Inner {
         false
     }
 
+    /// Returns `false` if the range has started another change meanwhile, or has ended.
     async fn replace_in_range(
         &self,
         range: RangeId,
         old: NodeId,
         replacement: NodeId,
         reporter: &ProgressReporter<'_>,
-    ) -> Result<(), ReplaceError> {
-        let deadline = Instant::now() + CATALOG_TIMEOUT;
-        let change =
-            |base: &wire::Catalog| catalog::with_replica_replaced(base, range, old, replacement);
-        self.updater.update_catalog(deadline, change).await?;
+    ) -> Result<bool, ReplaceError> {
+        reporter.report("").await;
+        let change = |base: &wire::Catalog| {
+            // Committing nothing still brings this node's catalog up to date.
+            let view = CatalogView::new(base.clone())?;
+            if check_is_settled(&view, range).is_err() {
+                return Ok(catalog::next_epoch(base));
+            }
+            catalog::with_replica_replaced(base, range, old, replacement)
+        };
+        self.updater.update_catalog(Instant::now() + CATALOG_TIMEOUT, change).await?;
         let mut deadline = Instant::now() + STALL_TIMEOUT;
         let mut problem = "no replica responds".to_string();
         let mut attempt = 0;
         let mut hint = None;
         while Instant::now() < deadline {
-            let members = self.members(range, old);
-            let Some(to) =
-                hint.take().or_else(|| members.get(attempt % members.len().max(1)).copied())
-            else {
-                break;
-            };
+            let view = self.catalog.current();
+            if !can_change_voters(&view, range, replacement) {
+                return Ok(false);
+            }
+            let members = view.replicas(range);
+            let to = hint.take().unwrap_or(members[attempt % members.len()]);
             attempt += 1;
-            let request = wire::ReplaceVoter {
-                old: old.0,
-                with: self.catalog.borrow().replica_id(range, replacement),
-            };
+            let request =
+                wire::ReplaceVoter { old: old.0, with: view.replica_id(range, replacement) };
             match self.request_replace(range, to, request).await {
-                Ok(response) if response.done => return Ok(()),
+                Ok(response) if response.done => return Ok(true),
                 Ok(response) => {
                     hint = (response.leader_hint != 0).then_some(NodeId(response.leader_hint));
                     if response.problem != problem {
@@ -272,16 +287,6 @@ impl Inner {
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-    }
-
-    fn members(&self, range: RangeId, old: NodeId) -> Vec<NodeId> {
-        let view = self.catalog.current();
-        let mut members = match view.range(range) {
-            Some((_, range)) => range.replicas.clone(),
-            None => view.meta_voters(),
-        };
-        members.retain(|m| *m != old);
-        members
     }
 
     async fn request_replace(

@@ -23,6 +23,7 @@ use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::Group;
 use crate::group::backpressure::WriteThrottle;
@@ -35,7 +36,7 @@ use crate::node::peers::Peers;
 use crate::node::rebalance::auto_split::NextMeasurement;
 use crate::node::rebalance::dead_nodes::Downtimes;
 use crate::node::rebalance::leader_balance::LeaderCheck;
-use crate::node::rebalance::progress::ProgressTable;
+use crate::node::rebalance::progress::{Progress, ProgressTable};
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::rebalance::range_sizes::SizeRequests;
 
@@ -84,6 +85,8 @@ pub(crate) struct Rebalancer {
     size_requests: SizeRequests,
     leader_count: AtomicU32,
     progress: ProgressTable,
+    /// The changes that the current round has asked for, each with the state of its replica.
+    changes: Mutex<Vec<(Arc<Progress>, CatalogChange)>>,
 }
 
 impl Rebalancer {
@@ -109,6 +112,7 @@ impl Rebalancer {
             size_requests: SizeRequests::default(),
             leader_count: AtomicU32::new(0),
             progress: ProgressTable::default(),
+            changes: Mutex::default(),
         }
     }
 
@@ -126,6 +130,7 @@ impl Rebalancer {
         self.progress.prune();
         self.reconcile_voters(view, &mut last_checks.voters);
         self.advance_splits(view);
+        self.store_changes();
         self.split_large_ranges(view);
         self.split_busy_ranges(view, &mut last_checks.load);
         self.measure_requested_sizes();
@@ -156,12 +161,32 @@ impl Rebalancer {
         });
     }
 
-    fn update_catalog_in_background(self: &Arc<Self>, group: &Arc<Group>, change: CatalogChange) {
-        self.spawn_step(group, |rebalancer, group| async move {
+    /// Marks a group as busy until [`Self::store_changes`] has stored or dropped the change.
+    fn update_catalog_in_background(&self, group: &Arc<Group>, change: CatalogChange) {
+        let progress = self.progress.of(group);
+        progress.is_busy.store(true, Ordering::Relaxed);
+        self.changes.lock().push((progress, change));
+    }
+
+    /// Stores the changes of a round in one update, without those that are refused. Separate updates would conflict.
+    fn store_changes(self: &Arc<Self>) {
+        let (rebalancer, changes) = (self.clone(), std::mem::take(&mut *self.changes.lock()));
+        if changes.is_empty() {
+            return;
+        }
+        tokio::spawn(async move {
+            let apply = |base: &wire::Catalog| {
+                let mut next = Err(CatalogError::Refused("all steps are outdated".to_owned()));
+                for (_, change) in &changes {
+                    next = change(next.as_ref().unwrap_or(base)).or(next);
+                }
+                next.map(|next| wire::Catalog { epoch: base.epoch + 1, ..next })
+            };
             let deadline = Instant::now() + rebalancer.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            if let Err(error) = rebalancer.updater.update_catalog(deadline, change).await {
-                tracing::debug!(range = %group.range, %error, "failed to update the catalog");
+            if let Err(error) = rebalancer.updater.update_catalog(deadline, apply).await {
+                tracing::debug!(%error, "failed to update the catalog");
             }
+            changes.iter().for_each(|(it, _)| it.is_busy.store(false, Ordering::Relaxed));
         });
     }
 }

@@ -11,7 +11,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::world::{TIMEOUT, TestCluster, deadline, eventually, run_simulated};
-use crate::requests::in_mode;
+use crate::requests::{in_mode, new_keyspace};
 
 /// Long enough for failures to be detected and gauges to be updated.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -190,5 +190,59 @@ fn stopped_drained_node_is_not_reported_as_unreachable() {
         world.isolate(3);
         sleep(SETTLE).await;
         assert!(recorder.handle().render().contains(&series("NaN")));
+    });
+}
+
+#[test]
+fn replacement_follows_splits() {
+    run_simulated(async {
+        let world = start(423, 4).await;
+        drain(&world, 4).await;
+        world.create("orders", in_mode("strong")).await;
+        world.put(0, "orders", "key", "value").await;
+        request_drain(&world, 4, true).await.unwrap();
+        world.isolate(2);
+        sleep(SETTLE).await;
+        let split = async {
+            for key in 10..18 {
+                // A range refuses a split while its last one is in progress.
+                while !world
+                    .request_split(0, "orders", &format!("k{key}"))
+                    .await
+                    .is_ok_and(|it| it.done)
+                {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            }
+        };
+        let (progress, _) = tokio::sync::mpsc::channel(1);
+        let both =
+            async { tokio::join!(split, world.nodes[0].replace_node(NodeId(3), None, progress)) };
+        assert_eq!(tokio::time::timeout(TIMEOUT * 4, both).await.unwrap().1, Ok(NodeId(4)));
+        sleep(SETTLE).await;
+        // Only with the new node as a voter does each range still have a majority.
+        world.isolate(1);
+        sleep(SETTLE).await;
+        for key in 9..18 {
+            world.put(0, "orders", &format!("k{key:02}"), "value").await;
+        }
+        assert_eq!(world.value(3, "orders", "key").await.as_deref(), Some("value"));
+    });
+}
+
+#[test]
+fn new_keyspace_avoids_nodes_that_are_down() {
+    run_simulated(async {
+        let world = start(424, 5).await;
+        world.partition(&[0, 1, 2], &[3, 4]);
+        sleep(SETTLE).await;
+        let partitioning = "hash(8)".to_owned();
+        let options = v1::KeyspaceOptions { partitioning, replication: 3, ..in_mode("strong") };
+        let request = new_keyspace("new", options);
+        world.gateways[0].admin().create_keyspace(request, deadline()).await.unwrap();
+        for range in &world.nodes[0].catalog().keyspace("new").unwrap().ranges {
+            assert!(range.replicas.iter().all(|node| node.0 <= 3), "{:?}", range.replicas);
+        }
+        world.put(0, "new", "key", "value").await;
     });
 }
