@@ -5,6 +5,7 @@
 //! previous attempt certainly had no effect.
 
 mod calls;
+mod layout;
 
 use std::time::Duration;
 

@@ -1,18 +1,17 @@
 //! What this node can serve now. Readiness probes, the etcd port and operators' commands all rely on it.
 //!
-//! `range_state` has the rules for one range, and `reports` asks the other nodes about themselves.
+//! `quorate_availability` has the rules for one range, and `reports` asks the other nodes about themselves.
 
-pub mod range_state;
 pub mod reports;
 
 use std::sync::Arc;
 
+use quorate_availability::range_state::{Health, Holder, RangeState};
 use quorate_eventual::EventualNode;
 use quorate_eventual::staleness::ReplicaMeasurements;
 use quorate_raft::RaftNode;
 use quorate_types::{Mode, NodeId, RangeId};
 
-use self::range_state::{Health, RangeState};
 use crate::lifecycle::Lifecycle;
 use crate::routing::Router;
 
@@ -95,8 +94,8 @@ impl NodeHealth {
         self.range_state(range, replicas).commit_availability().problem
     }
 
-    /// Returns the state of a range whose primaries are `replicas`.
-    pub fn range_state(&self, range: RangeId, replicas: &[NodeId]) -> RangeState {
+    /// Returns the measurements of a range's primaries, which are `replicas`, and of its stand-ins.
+    pub fn measurements(&self, range: RangeId, replicas: &[NodeId]) -> Vec<ReplicaMeasurements> {
         let local_id = self.node.node_id();
         let without_eventual_store = || {
             let holder = |node: &NodeId| ReplicaMeasurements {
@@ -107,12 +106,24 @@ impl NodeHealth {
             };
             replicas.iter().map(holder).collect()
         };
-        let group = self.node.group(range);
-        let age = group.as_ref().and_then(|group| group.age_bound());
         let holders = self.eventual_store.measurements(range);
         let mut holders: Vec<ReplicaMeasurements> =
             holders.unwrap_or_else(|_| without_eventual_store());
         holders.iter_mut().for_each(|it| it.reachable &= self.node.has_valid_disk(it.node));
+        holders
+    }
+
+    /// Returns the state of a range whose primaries are `replicas`.
+    pub fn range_state(&self, range: RangeId, replicas: &[NodeId]) -> RangeState {
+        let local_id = self.node.node_id();
+        let group = self.node.group(range);
+        let age = group.as_ref().and_then(|group| group.age_bound());
+        let measured = self.measurements(range, replicas).into_iter();
+        let holders = Vec::from_iter(measured.map(|it| Holder {
+            node: it.node,
+            is_primary: it.is_primary,
+            reachable: it.reachable,
+        }));
         let leader = match &group {
             Some(group) => group.leader(),
             // The node that served the last request may have lost leadership since.

@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use quorate_availability::range_state::{Health, Holder, LevelQuery, RangeState, all_levels};
 use quorate_cluster::catalog::CatalogView;
-use quorate_gateway::health::range_state::{Health, LevelQuery, RangeState, all_levels};
-use quorate_gateway::request::consistency::explicit_level;
 use quorate_types::{Mode, NodeId, RangeId};
 use serde_json::{Value, json};
 
@@ -45,8 +44,7 @@ pub struct ClusterAvailability {
 #[derive(PartialEq, Eq, Hash)]
 struct RangeClass {
     mode: Mode,
-    /// For each holder: its ID, whether it is a primary, and whether it is reachable.
-    holders: Vec<(NodeId, bool, bool)>,
+    holders: Vec<Holder>,
     /// The leader, if it is unreachable.
     lost_leader: Option<NodeId>,
     is_fresh: bool,
@@ -55,10 +53,10 @@ struct RangeClass {
 
 impl RangeClass {
     fn new(mode: Mode, state: &RangeState) -> RangeClass {
-        let holders = state.holders.iter();
-        let holders: Vec<_> =
-            holders.map(|one| (one.node, one.is_primary, one.reachable)).collect();
-        let is_lost = |leader: &NodeId| !holders.contains(&(*leader, true, true));
+        let holders = state.holders.clone();
+        let is_lost = |leader: &NodeId| {
+            !holders.contains(&Holder { node: *leader, is_primary: true, reachable: true })
+        };
         RangeClass {
             mode,
             lost_leader: state.leader.filter(is_lost),
@@ -71,11 +69,9 @@ impl RangeClass {
 
 impl LevelAvailability {
     fn new(query: &LevelQuery) -> LevelAvailability {
-        let level =
-            explicit_level(&query.rung()).map_or_else(String::new, |level| level.to_string());
         LevelAvailability {
             operation: if query.is_put { "put" } else { "get" },
-            level,
+            level: query.level.to_string(),
             needs_all_replicas: query.needs_all_replicas(),
             ..LevelAvailability::default()
         }
@@ -212,22 +208,17 @@ fn active_nodes(catalog: &CatalogView) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_eventual::staleness::ReplicaMeasurements;
-
     use super::*;
 
     /// A range on nodes 1 to 3, of which the given nodes are reachable.
     fn state(reachable: &[u64]) -> RangeState {
-        let holder = |node: u64| ReplicaMeasurements {
+        let holder = |node: u64| Holder {
             node: NodeId(node),
             is_primary: true,
             reachable: reachable.contains(&node),
-            ..ReplicaMeasurements::default()
         };
-        let mut health = Health::default();
-        health.is_primary = true;
         RangeState {
-            health,
+            health: Health { is_primary: true, ..Health::default() },
             holders: (1..=3).map(holder).collect(),
             leader: Some(NodeId(1)),
             age: None,

@@ -5,16 +5,31 @@
 
 use std::time::Duration;
 
-use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_availability::range_state::{LevelQuery, RangeState, all_levels};
+use quorate_availability::{Layout, LayoutNode, LayoutRange};
+use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_eventual::staleness::{ReplicaMeasurements, visible_after};
 use quorate_gateway::as_micros;
-use quorate_gateway::health::range_state::{LevelQuery, RangeState, STALENESS_BOUND, all_levels};
+use quorate_gateway::request::consistency::ladder_to_wire;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::any_keyspace;
 use quorate_proto::v1;
-use quorate_types::{Mode, per_mille};
+use quorate_types::{Copies, Level, Mode, per_mille};
 
 use crate::admin::Admin;
+
+/// The layout of a keyspace in which every node is up, and all ranges have the same weight.
+pub fn layout_of(catalog: &CatalogView, keyspace: &KeyspaceView) -> Layout {
+    let nodes = catalog.nodes().iter().filter(|node| !node.removed).map(|node| LayoutNode {
+        id: node.id,
+        zone: node.zone.clone(),
+        region: node.region.clone(),
+        is_up: true,
+    });
+    let ranges = keyspace.ranges.iter();
+    let ranges = ranges.map(|range| LayoutRange { primaries: range.replicas.clone(), weight: 1.0 });
+    Layout { mode: keyspace.options.mode, nodes: nodes.collect(), ranges: ranges.collect() }
+}
 
 impl Admin<'_> {
     /// Returns the current outlook of each level for a key, or for the least available range of a keyspace.
@@ -44,12 +59,14 @@ impl Admin<'_> {
 
     fn explain_range(&self, keyspace: &KeyspaceView, range: &RangeView) -> v1::ExplainResponse {
         let state = self.gateway.health().range_state(range.id, &range.replicas);
+        let measured = self.gateway.health().measurements(range.id, &range.replicas);
         let mode = keyspace.options.mode;
         let levels = all_levels().into_iter().filter(|query| query.is_served_by(mode));
-        let mut levels: Vec<_> = levels.map(|query| self.level_outlook(&query, &state)).collect();
+        let mut levels: Vec<_> =
+            levels.map(|query| self.level_outlook(&query, &state, &measured)).collect();
         levels.extend(self.local_levels(mode, &state));
         levels.sort_by_key(|level| level.operation == "put");
-        let holders = state.holders.iter().map(|holder| self.holder_outlook(holder, &state));
+        let holders = measured.iter().map(|holder| self.holder_outlook(holder, &state));
         v1::ExplainResponse {
             answered_by: self.node().node_id().0,
             mode: mode.to_string(),
@@ -71,14 +88,10 @@ impl Admin<'_> {
             return Vec::new();
         }
         let levels_for = |is_put| {
-            [v1::Copies::Local, v1::Copies::LocalQuorum].map(|copies| {
-                let query =
-                    LevelQuery { is_put, level: v1::Level::Eventual, copies, strict: false };
-                v1::LevelOutlook {
-                    // No estimate: writes from other regions must reach this one first.
-                    visible_after_us: None,
-                    ..self.level_outlook(&query, &regional)
-                }
+            // No estimate of visibility: writes from other regions must reach this one first.
+            [Copies::Local, Copies::LocalQuorum].map(|copies| {
+                let query = LevelQuery { is_put, level: Level::eventual(copies) };
+                self.level_outlook(&query, &regional, &[])
             })
         };
         [false, true].into_iter().flat_map(levels_for).collect()
@@ -104,22 +117,28 @@ impl Admin<'_> {
         }
     }
 
-    fn level_outlook(&self, query: &LevelQuery, state: &RangeState) -> v1::LevelOutlook {
+    fn level_outlook(
+        &self,
+        query: &LevelQuery,
+        state: &RangeState,
+        measured: &[ReplicaMeasurements],
+    ) -> v1::LevelOutlook {
         let availability = state.availability(query);
-        let rung = query.rung();
+        let rung = ladder_to_wire(&query.level.into())[0];
         let recent = self.gateway.recent_latencies(query.is_put, &rung);
         let servable = availability.problem.is_none();
         let age = match query.level {
             _ if query.is_put || !servable => None,
-            v1::Level::Linearizable => Some(Duration::ZERO),
-            v1::Level::Bounded => Some(STALENESS_BOUND),
-            v1::Level::Session | v1::Level::Stale => state.age,
-            v1::Level::Eventual | v1::Level::Unspecified => None,
+            Level::Linearizable => Some(Duration::ZERO),
+            Level::Bounded(bound) => Some(bound),
+            Level::Session | Level::Stale => state.age,
+            Level::Eventual { .. } => None,
         };
         let required = query.required_copies(state.primaries());
-        let visible = (query.is_eventual() && !query.is_put && servable)
-            .then(|| visible_after(self.node().node_id(), &state.holders, required))
-            .flatten();
+        let visible =
+            (query.level.is_eventual() && !query.is_put && servable && !measured.is_empty())
+                .then(|| visible_after(self.node().node_id(), measured, required))
+                .flatten();
         v1::LevelOutlook {
             operation: if query.is_put { "put" } else { "get" }.to_owned(),
             level: Some(rung),

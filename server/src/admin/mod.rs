@@ -7,7 +7,7 @@ pub mod as_json;
 mod availability;
 mod boxed;
 mod capacity;
-mod explain;
+pub mod explain;
 mod indexes;
 mod keyspaces;
 mod merge;

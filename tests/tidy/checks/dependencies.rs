@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 27] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
     ("quorate-platform", &[]),
     ("quorate-documents", &[]),
     ("quorate-schema", &["quorate-types", "quorate-documents"]),
+    ("quorate-availability", &["quorate-types"]),
     ("quorate-proto", &["quorate-types"]),
     ("quorate-storage", &["quorate-platform", "quorate-types"]),
     ("quorate-tls", &["quorate-types"]),
@@ -20,6 +21,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     (
         "quorate-gateway",
         &[
+            "quorate-availability",
             "quorate-types",
             "quorate-documents",
             "quorate-schema",
@@ -46,6 +48,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     (
         "quorate-server",
         &[
+            "quorate-availability",
             "quorate-platform",
             "quorate-types",
             "quorate-documents",
@@ -62,7 +65,14 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     ),
     (
         "quorate-client",
-        &["quorate-platform", "quorate-types", "quorate-documents", "quorate-proto", "quorate-tls"],
+        &[
+            "quorate-availability",
+            "quorate-platform",
+            "quorate-types",
+            "quorate-documents",
+            "quorate-proto",
+            "quorate-tls",
+        ],
     ),
     (
         "quorate-backup",
@@ -94,6 +104,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     (
         "quorate-lab",
         &[
+            "quorate-availability",
             "quorate-types",
             "quorate-proto",
             "quorate-client",
@@ -105,6 +116,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     (
         "quorate-simulate",
         &[
+            "quorate-availability",
             "quorate-types",
             "quorate-etcd",
             "quorate-proto",
@@ -123,6 +135,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     (
         "quorate",
         &[
+            "quorate-availability",
             "quorate-platform",
             "quorate-allocator",
             "quorate-types",

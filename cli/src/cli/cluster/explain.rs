@@ -8,6 +8,7 @@ use quorate_client::level_from_wire;
 use quorate_proto::v1;
 use quorate_server::admin::as_json::explain_as_json;
 
+use super::explain_outage::{self, OutageArgs};
 use super::ranges::percent;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -20,18 +21,30 @@ use crate::cli::output::table::table;
   quorate explain greeting
   quorate explain --keyspace orders
   quorate explain greeting --endpoints 127.0.0.1:7454 --output json
+  quorate explain --keyspace orders --if-down zone-a
+  quorate explain --if-partitioned 1,2 --level eventual:quorum --level linearizable
 
 The result is one node's view, so it differs on the two sides of a network partition. Latencies
 come from recent requests on that node. VISIBLE is an estimate (PBS) of the time after an eventual
-put is acknowledged until 999 of 1,000 gets see it. Bounds are never estimates.")]
+put is acknowledged until 999 of 1,000 gets see it. Bounds are never estimates.
+
+--if-down and --if-partitioned change nothing in the cluster. They predict, from the placement of
+replicas, the share of the keyspace's keys that each level would serve in a lasting outage. A NAME
+is a node ID, a zone, a region or REGION/ZONE; write zone=1 if a name has several meanings. With a
+key, they predict only its range. `quorate jepsen compare --like` measures the same on a copy.")]
 pub(in crate::cli) struct ExplainArgs {
     /// Key (used as raw bytes) [default: the keyspace's least available range]
     key: Option<OsString>,
+    #[command(flatten)]
+    outage: OutageArgs,
 }
 
 pub(in crate::cli) async fn run(args: ExplainArgs, session: Session) -> Result<(), CliError> {
-    let Session { client, mut output } = session;
     let key = args.key.as_ref().map(|key| input::argument(key));
+    if args.outage.is_given() {
+        return explain_outage::run(&args.outage, key, session).await;
+    }
+    let Session { client, mut output } = session;
     let admin = client.admin();
     let response = admin.explain(client.keyspace_name(), key).await?;
     if output.is_json() {

@@ -6,6 +6,7 @@ pub(super) mod dev;
 mod dev_faults;
 mod dev_test;
 pub(super) mod explain;
+mod explain_outage;
 pub(super) mod keyspace;
 pub(super) mod link;
 pub(super) mod metrics;

@@ -36,4 +36,4 @@ pub use regions::statistics::{REGION_HEADINGS, REGION_LEGEND, RegionResults};
 pub use regions::{compare_regions, regions_load_time};
 pub use results::Comparison;
 pub use run::{Stage, compare};
-pub use table::{HEADINGS, LEGEND};
+pub use table::{HEADINGS, LEGEND, percent};

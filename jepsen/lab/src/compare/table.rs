@@ -45,7 +45,7 @@ pub(crate) fn time(ms: f64) -> String {
 }
 
 /// Formats a share as a percentage. Only exactly none or all is shown as 0 % or 100 %.
-pub(crate) fn percent(share: Option<f64>) -> String {
+pub fn percent(share: Option<f64>) -> String {
     match share {
         None => NONE.to_owned(),
         Some(share) if share <= 0.0 => "0 %".to_owned(),

@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_eventual::staleness::ReplicaMeasurements;
-use quorate_proto::v1;
-use quorate_types::{Mode, NodeId};
+use quorate_types::{Ack, Copies, Level, Mode, NodeId};
 
 /// The staleness bound used to represent the `bounded` level.
 pub const STALENESS_BOUND: Duration = Duration::from_secs(5);
@@ -17,87 +15,65 @@ pub struct LevelQuery {
     /// Whether it is a put instead of a get.
     pub is_put: bool,
     /// The consistency level.
-    pub level: v1::Level,
-    /// The copies that an eventual level needs.
-    pub copies: v1::Copies,
-    /// Whether only primaries count as copies.
-    pub strict: bool,
+    pub level: Level,
 }
 
 /// Returns the rows of the table, gets first.
 pub fn all_levels() -> Vec<LevelQuery> {
-    let query = |is_put, level, copies, strict| LevelQuery { is_put, level, copies, strict };
-    let strong = |is_put, level| query(is_put, level, v1::Copies::Unspecified, false);
-    let eventual = |is_put, copies, strict| query(is_put, v1::Level::Eventual, copies, strict);
-    vec![
-        strong(false, v1::Level::Linearizable),
-        strong(false, v1::Level::Bounded),
-        strong(false, v1::Level::Session),
-        strong(false, v1::Level::Stale),
-        eventual(false, v1::Copies::One, false),
-        eventual(false, v1::Copies::Quorum, false),
-        eventual(false, v1::Copies::All, false),
-        strong(true, v1::Level::Linearizable),
-        eventual(true, v1::Copies::One, false),
-        eventual(true, v1::Copies::Quorum, false),
-        eventual(true, v1::Copies::Quorum, true),
-        eventual(true, v1::Copies::All, true),
-    ]
+    let [one, quorum, all] = [Copies::One, Copies::Quorum, Copies::All].map(Level::eventual);
+    let strict = |copies| Level::Eventual { copies, strict: true, ack: Ack::Disk };
+    let bounded = Level::Bounded(STALENESS_BOUND);
+    let gets = [Level::Linearizable, bounded, Level::Session, Level::Stale, one, quorum, all];
+    let puts = [Level::Linearizable, one, quorum, strict(Copies::Quorum), strict(Copies::All)];
+    let gets = gets.into_iter().map(|level| LevelQuery { is_put: false, level });
+    gets.chain(puts.map(|level| LevelQuery { is_put: true, level })).collect()
 }
 
 impl LevelQuery {
-    /// The level as a request states it.
-    pub fn rung(&self) -> v1::Rung {
-        v1::Rung {
-            level: self.level as i32,
-            copies: self.copies as i32,
-            strict: self.strict,
-            staleness_max_ms: match self.level {
-                v1::Level::Bounded => STALENESS_BOUND.as_millis() as u32,
-                v1::Level::Unspecified
-                | v1::Level::Linearizable
-                | v1::Level::Session
-                | v1::Level::Stale
-                | v1::Level::Eventual => 0,
-            },
-            ..v1::Rung::default()
-        }
-    }
-
-    /// Whether the level is `eventual`, with any number of copies.
-    pub fn is_eventual(&self) -> bool {
-        self.level == v1::Level::Eventual
-    }
-
     /// Whether keyspaces of a mode offer the level.
     pub fn is_served_by(&self, mode: Mode) -> bool {
         match mode {
-            Mode::Strong => !self.is_eventual(),
+            Mode::Strong => !self.level.is_eventual(),
             Mode::Mixed => true,
-            Mode::Eventual => self.is_eventual(),
+            Mode::Eventual => self.level.is_eventual(),
         }
     }
 
     /// Whether the level needs every replica, so that one failure makes it unavailable.
     pub fn needs_all_replicas(&self) -> bool {
-        self.copies == v1::Copies::All
+        matches!(self.level, Level::Eventual { copies: Copies::All, .. })
     }
 
     /// Returns the number of copies that the level needs in a range with this many primaries.
     pub fn required_copies(&self, primaries: usize) -> usize {
-        match self.copies {
-            v1::Copies::All => primaries,
-            v1::Copies::Quorum | v1::Copies::LocalQuorum => primaries / 2 + 1,
-            v1::Copies::Unspecified | v1::Copies::One | v1::Copies::Local | v1::Copies::Count => 1,
+        let Level::Eventual { copies, .. } = self.level else {
+            return 1;
+        };
+        match copies {
+            Copies::All => primaries,
+            Copies::Quorum | Copies::LocalQuorum => primaries / 2 + 1,
+            Copies::One | Copies::Local => 1,
+            Copies::Count(count) => usize::from(count),
         }
     }
+}
+
+/// A primary or stand-in of a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Holder {
+    /// The node.
+    pub node: NodeId,
+    /// Whether it is a primary; otherwise it is a stand-in.
+    pub is_primary: bool,
+    /// Whether this node reaches it.
+    pub reachable: bool,
 }
 
 /// A range as this node sees it.
 #[derive(Clone)]
 pub struct RangeState {
     /// The primaries and stand-ins.
-    pub holders: Vec<ReplicaMeasurements>,
+    pub holders: Vec<Holder>,
     /// The last known leader.
     pub leader: Option<NodeId>,
     /// An upper bound on the staleness of the local replica.
@@ -110,16 +86,16 @@ pub struct RangeState {
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Health {
     /// Holders whose disks are too slow to acknowledge writes.
-    pub(super) slow_disks: Vec<NodeId>,
+    pub slow_disks: Vec<NodeId>,
     /// The other routable primaries, each with the holders that it is connected to. In a partial partition
     /// these differ from the holders that this node is connected to.
-    pub(super) peer_connections: Vec<(NodeId, Vec<NodeId>)>,
+    pub peer_connections: Vec<(NodeId, Vec<NodeId>)>,
     /// Whether this node is a primary.
     pub is_primary: bool,
     /// The local replica has no leader or applies nothing.
-    pub(super) is_stalled: bool,
+    pub is_stalled: bool,
     /// The other primaries that report the same.
-    pub(super) stalled_peers: Vec<NodeId>,
+    pub stalled_peers: Vec<NodeId>,
     /// The primaries whose replicas cannot vote, even if they are reachable.
     pub non_voters: BTreeSet<NodeId>,
 }
@@ -149,6 +125,22 @@ impl Availability {
 }
 
 impl RangeState {
+    /// The state of a range on those of `nodes` that are in `side`, once they have long reached only each other.
+    pub(crate) fn settled(
+        nodes: impl Iterator<Item = NodeId>,
+        primaries: &BTreeSet<NodeId>,
+        side: &[NodeId],
+    ) -> RangeState {
+        let holder = |node: NodeId| Holder {
+            node,
+            is_primary: primaries.contains(&node),
+            reachable: side.contains(&node),
+        };
+        // The view of a primary, to which the other nodes forward.
+        let health = Health { is_primary: true, ..Health::default() };
+        RangeState { holders: nodes.map(holder).collect(), leader: None, age: None, health }
+    }
+
     fn reachable(&self, stand_ins: bool) -> Vec<NodeId> {
         let holders = self.holders.iter();
         let eligible = holders.filter(|one| one.reachable && (one.is_primary || stand_ins));
@@ -272,10 +264,19 @@ impl RangeState {
     fn eventual_read_availability(&self, required: usize) -> Availability {
         let mut availability =
             Availability::from_reachable(self.coordinated(true), required, "holders");
-        if availability.problem.is_none() && self.routable().is_empty() {
+        let Some(spare) = availability.through.len().checked_sub(required) else {
+            return availability;
+        };
+        let primaries = self.routable();
+        let without_primaries = describe_fatal_failures(&primaries, 1);
+        if primaries.is_empty() {
             let problem =
                 "no primary is reachable, and stand-ins hold only the writes sent to them";
             availability.problem = Some(problem.to_owned());
+        } else if required == 1 {
+            availability.refused_if = without_primaries;
+        } else if primaries.len() <= spare {
+            availability.refused_if = format!("{without_primaries}, or any {} nodes", spare + 1);
         }
         availability
     }
@@ -284,18 +285,19 @@ impl RangeState {
     pub fn availability(&self, query: &LevelQuery) -> Availability {
         let required = query.required_copies(self.primaries());
         match query.level {
-            v1::Level::Linearizable | v1::Level::Unspecified => self.commit_availability(),
-            v1::Level::Bounded => self.bounded_availability(),
-            v1::Level::Session | v1::Level::Stale => {
+            Level::Linearizable => self.commit_availability(),
+            Level::Bounded(_) => self.bounded_availability(),
+            Level::Session | Level::Stale => {
                 Availability::from_reachable(self.routable(), 1, "replicas")
             }
-            v1::Level::Eventual if query.strict => {
+            // Stand-ins only take the place of primaries.
+            Level::Eventual { strict, .. } if strict || required > self.primaries() => {
                 self.durable_availability(self.coordinated(false), required, "primaries")
             }
-            v1::Level::Eventual if query.is_put => {
+            Level::Eventual { .. } if query.is_put => {
                 self.durable_availability(self.coordinated(true), required, "holders")
             }
-            v1::Level::Eventual => self.eventual_read_availability(required),
+            Level::Eventual { .. } => self.eventual_read_availability(required),
         }
     }
 
@@ -330,4 +332,22 @@ fn describe_fatal_failures(reachable: &[NodeId], required: usize) -> String {
     };
     let nodes: Vec<String> = reachable.iter().map(ToString::to_string).collect();
     format!("{} of nodes {} fail", spare + 1, nodes.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stand_ins_do_not_raise_the_failures_that_a_get_survives() {
+        let nodes = [1, 2, 3, 4, 5].map(NodeId);
+        let state = RangeState::settled(nodes.into_iter(), &[1, 2, 3].map(NodeId).into(), &nodes);
+        let refused_if = |is_put, copies| {
+            state.availability(&LevelQuery { is_put, level: Level::eventual(copies) }).refused_if
+        };
+        assert_eq!(refused_if(false, Copies::One), "3 of nodes 1, 2, 3 fail");
+        assert_eq!(refused_if(false, Copies::Quorum), "3 of nodes 1, 2, 3 fail, or any 4 nodes");
+        assert_eq!(refused_if(false, Copies::All), "3 of nodes 1, 2, 3, 4, 5 fail");
+        assert_eq!(refused_if(true, Copies::One), "5 of nodes 1, 2, 3, 4, 5 fail");
+    }
 }
