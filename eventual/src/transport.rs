@@ -162,7 +162,7 @@ impl Transport {
         request: Request,
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
-        let request = EventualRequest { generation: None, request: Some(request) };
+        let request = EventualRequest { request: Some(request), ..Default::default() };
         into_response(to, self.host.peers.ask(to, range, request, timeout).await?)
     }
 
@@ -175,7 +175,7 @@ impl Transport {
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
         let request = Some(request);
-        let data = EventualRequest { generation: None, request }.encode_to_vec();
+        let data = EventualRequest { request, ..Default::default() }.encode_to_vec();
         let (transfer, mut offset, mut last) = (self.next_transfer(), 0, None);
         while let Some(chunk) = self.chunk_of(transfer, &data, offset) {
             offset += chunk.data.len() as u64;

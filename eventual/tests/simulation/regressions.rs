@@ -57,7 +57,7 @@ fn store(number: u64, deltas: Vec<Bytes>, memory: bool) -> Request {
 }
 
 async fn call(node: &EventualNode, request: Request) -> Response {
-    let request = EventualRequest { generation: None, request: Some(request) };
+    let request = EventualRequest { request: Some(request), ..Default::default() };
     let response = node.handle(OTHER, SIBLINGS, request).await;
     response.response.unwrap()
 }

@@ -92,6 +92,7 @@ impl Peers for RaftPeers {
         timeout: Duration,
     ) -> Result<EventualResponse, PeerFailure> {
         request.generation = Some(self.0.catalog().moves(range).generation);
+        request.catalog_epoch = self.0.catalog().epoch();
         let response = match &request.request {
             // A coordinator that is cut off from the leader may have planned these deltas from stale state.
             Some(Request::Decide(decide)) if !decide.deltas.is_empty() && !self.reachable(to) => {

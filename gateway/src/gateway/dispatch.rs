@@ -119,8 +119,8 @@ impl Gateway {
             return Err(GatewayError::NoCpuTime);
         }
         self.admission().gate().simulate_costly(|| self.is_late_write(request));
-        if let Some(name) = self.shared.router.unknown_keyspace(request) {
-            self.shared.router.learn_keyspace_until(name, context.deadline).await;
+        if let Some(name) = request.keyspace() {
+            self.shared.router.require_keyspace(name, &context).await?;
         }
         self.check_writable(request, &context)?;
         let documents = &self.shared.documents;
@@ -156,7 +156,11 @@ impl Gateway {
         }
     }
 
-    fn check_serving(&self, request: &Request, context: &Context) -> Result<(), GatewayError> {
+    pub(super) fn check_serving(
+        &self,
+        request: &Request,
+        context: &Context,
+    ) -> Result<(), GatewayError> {
         self.shared.lifecycle.check_serving()?;
         if context.forwarded.is_none() {
             self.check_clock()?;

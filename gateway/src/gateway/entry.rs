@@ -70,8 +70,13 @@ impl Gateway {
         if let Some(in_flight) = &mut in_flight {
             in_flight.add_request_bytes(request_bytes(request));
         }
-        if let Some(name) = self.shared.router.unknown_keyspace(request) {
-            self.shared.router.learn_keyspace_until(name, context.deadline).await;
+        let is_unknown = |name: &&str| self.node().catalog().keyspace(name).is_none();
+        if let Some(name) = request.keyspace().filter(is_unknown) {
+            let operation = OperationLabel::for_request(request);
+            let count =
+                |error: &GatewayError| self.meters().record_failure(operation, error.code());
+            self.check_serving(request, &context).inspect_err(count)?;
+            self.shared.router.require_keyspace(name, &context).await.inspect_err(count)?;
             // Check again, against the catalog that will serve the request.
             self.shared.authorizer.authorize(principal, request)?;
         }

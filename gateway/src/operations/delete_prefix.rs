@@ -102,7 +102,7 @@ impl Operations {
     ) -> Result<v1::DeleteResponse, GatewayError> {
         self.causality.clock_of_batch(request.request_id.as_ref(), &context)?;
         let step = Step { operations: self, keyspace, plan, request, context };
-        let Some(page) = step.decode_token().await? else {
+        let Some(page) = step.decode_token()? else {
             return step.continue_at(Bytes::new(), v1::DeleteResponse::default()).await;
         };
         let found = step.list(page.start.clone(), page.end.clone()).await?;
@@ -223,7 +223,7 @@ impl Step<'_> {
     }
 
     /// `None` in the first step.
-    async fn decode_token(&self) -> Result<Option<ListedPage>, GatewayError> {
+    fn decode_token(&self) -> Result<Option<ListedPage>, GatewayError> {
         let (operations, sealed) = (self.operations, &self.request.page_token);
         if sealed.is_empty() {
             return Ok(None);
@@ -231,9 +231,7 @@ impl Step<'_> {
         let token =
             PageToken::decode(Kind::DeletePrefix, operations.cluster, self.fingerprint(), sealed)?;
         let encoded = match token.bucket {
-            ENCRYPTED => {
-                operations.scanner.decrypt_position(&token.key, self.context.deadline).await?
-            }
+            ENCRYPTED => operations.scanner.decrypt_position(&token.key)?,
             _ => token.key,
         };
         let problem = "malformed token";

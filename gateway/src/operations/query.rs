@@ -32,10 +32,7 @@ impl Operations {
         request: v1::QueryRequest,
         context: Context,
     ) -> Result<v1::QueryResponse, GatewayError> {
-        let mut catalog = self.node.catalog();
-        if ready_index(keyspace(&catalog, &request.keyspace)?, &request, &context).is_err() {
-            catalog = self.router.newest_or_local_catalog(context.deadline).await;
-        }
+        let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let index = ready_index(keyspace, &request, &context)?;
         self.query_index(keyspace, index, &request, context).await
@@ -56,7 +53,7 @@ impl Operations {
         let spans = fold_terms(spans_of(request)?, &index.descriptor.on);
         let lookup = &Lookup::new(index, spans, bounds, request.first_values);
         let fingerprint = fingerprint_of(request, keyspace, index);
-        let (from, earlier) = self.queries.start_position(request, fingerprint, &context).await?;
+        let (from, earlier) = self.queries.start_position(request, fingerprint, &context)?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
             self.scanner.plan_paged_read(keyspace, &request.consistency, revisions, &context)?;

@@ -9,6 +9,7 @@ use quorate_types::causal::Context as CausalContext;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Reason, RequestHandle, boxed_future, probe};
 
+use crate::causality::session::CATCH_UP_TIMEOUT;
 use crate::operations::Operations;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -47,7 +48,11 @@ impl Operations {
         }
         let mut skipped = self.router.first_newer(&ranges);
         if skipped.is_some() {
-            self.router.learn_ranges(&ranges, context.deadline).await;
+            let may_skip = fields.best_available && skipped != issuer;
+            let budget = may_skip
+                .then(|| self.node.scaled_timeout(CATCH_UP_TIMEOUT).min(context.remaining() / 2));
+            // A range that does not exist is skipped or refused too.
+            let _ = self.router.confirm_ranges(&ranges, context.within(budget).deadline).await;
             skipped = self.router.first_newer(&ranges);
         }
         if let Some(range) = skipped
@@ -106,12 +111,9 @@ impl Operations {
                 Err(error) if retries_left > 0 && has_lost_own_snapshot(request, &error) => {
                     retries_left -= 1
                 }
-                Err(error @ GatewayError::PageTokenOfOtherRequest) => {
-                    if !self.router.learn_newer_catalog(epoch, context.deadline).await? {
-                        return Err(error);
-                    }
-                }
-                result => return result,
+                // The request was checked against a keyspace that has been dropped. It must not run in a new one.
+                Ok(_) | Err(GatewayError::KeyspaceNotFound { .. }) => return result,
+                Err(error) => self.router.retry_if_stale(error, epoch, &context).await?,
             }
         }
     }

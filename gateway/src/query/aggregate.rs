@@ -332,8 +332,12 @@ impl Queries {
         mut at: Option<Revision>,
     ) -> Result<v1::AggregateResponse, GatewayError> {
         // Mark the request as forwarded, so that no committed row is read from another replica.
-        let forwarded =
-            Some(Forwarded { from: self.node.node_id(), range: range.id, sent_at: None });
+        let forwarded = Some(Forwarded {
+            from: self.node.node_id(),
+            range: range.id,
+            sent_at: None,
+            catalog_epoch: self.node.catalog().epoch(),
+        });
         let context = Context { forwarded, ..scan.context };
         let scan = &Scan { context, ..*scan };
         let time_left = context.deadline.saturating_duration_since(Instant::now());

@@ -74,7 +74,7 @@ fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
 impl Queries {
     /// The start position of a page, and the snapshot revision of the earlier pages. Between gateways, the
     /// token is only the position.
-    pub(crate) async fn start_position(
+    pub(crate) fn start_position(
         &self,
         request: &v1::QueryRequest,
         fingerprint: u64,
@@ -84,7 +84,7 @@ impl Queries {
         if sealed.is_empty() || context.forwarded.is_some() {
             return Ok((IndexPlace::decode(sealed).unwrap_or_default(), EarlierPages::default()));
         }
-        self.decode_query_token(sealed, fingerprint, context.deadline).await
+        self.decode_query_token(sealed, fingerprint)
     }
 
     /// Merges the rows of all ranges by stored term and key from a position, and returns the position to resume from.

@@ -35,7 +35,7 @@ impl Queries {
         if !is_bounded || !catalog.access().is_enabled() {
             return Ok(token.encode(Kind::Query, self.cluster));
         }
-        token.key = self.scanner.encrypt_position(&token.key, deadline).await?;
+        token.key = self.scanner.encrypt_position(&token.key)?;
         Ok(token.encode(Kind::EncryptedQuery, self.cluster))
     }
 
@@ -44,19 +44,17 @@ impl Queries {
     /// # Errors
     ///
     /// `PAGE_TOKEN_MISMATCH`, or `NO_MAJORITY` if this node fails to learn the key.
-    #[boxed_future]
-    pub(super) async fn decode_query_token(
+    pub(super) fn decode_query_token(
         &self,
         sealed: &Bytes,
         fingerprint: u64,
-        deadline: Instant,
     ) -> Result<(IndexPlace, EarlierPages), GatewayError> {
         let malformed = || GatewayError::PageToken { problem: "malformed token" };
         let is_encrypted = opaque::has_kind(sealed, Kind::EncryptedQuery);
         let kind = if is_encrypted { Kind::EncryptedQuery } else { Kind::Query };
         let mut token = PageToken::decode(kind, self.cluster, fingerprint, sealed)?;
         if is_encrypted {
-            token.key = self.scanner.decrypt_position(&token.key, deadline).await?;
+            token.key = self.scanner.decrypt_position(&token.key)?;
         }
         let position = IndexPlace::decode(&token.key).ok_or_else(malformed)?;
         Ok((position, EarlierPages::from(&token)))

@@ -43,6 +43,8 @@ pub struct Forwarded {
     pub range: RangeId,
     /// When it was sent, by the sender's clock; `None` if the sender omitted it.
     pub sent_at: Option<Timestamp>,
+    /// The epoch of the sender's catalog; 0 if the sender omitted it.
+    pub catalog_epoch: u64,
 }
 
 impl Context {
@@ -69,6 +71,11 @@ impl Context {
     /// Shortens the deadline to the time budget of the request's level, if it has one.
     pub(crate) fn within(self, budget: Option<Duration>) -> Context {
         budget.map_or(self, |budget| self.until(self.arrived + budget))
+    }
+
+    /// The time until the deadline; zero once it has passed.
+    pub fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Whether the deadline has passed.

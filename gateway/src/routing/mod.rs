@@ -5,10 +5,10 @@ pub(crate) mod coordinator;
 pub(crate) mod coordinator_choice;
 pub mod leader;
 pub(crate) mod newer_ranges;
-pub(crate) mod newest_catalog;
 pub(crate) mod peer;
 pub(crate) mod replica_order;
 pub(crate) mod resend;
+mod stale_catalog;
 pub(crate) mod successors;
 
 use std::collections::HashMap;
@@ -16,8 +16,6 @@ use std::collections::HashMap;
 use quorate_eventual::EventualNode;
 use quorate_raft::RaftNode;
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::Mutex;
-use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
 
 use self::resend::ForwardedWrites;
@@ -33,8 +31,6 @@ const SERVED_BY_MAX_RANGES: usize = 65_536;
 pub struct Router {
     node: RaftNode,
     eventual_store: EventualNode,
-    /// When the newest catalog was last requested. A request that arrived earlier need not fetch it again.
-    catalog_requested_at: Mutex<Option<Instant>>,
     /// The node that last served each range without a local replica.
     served_by: RwLock<HashMap<RangeId, NodeId>>,
     forwarded_writes: ForwardedWrites,
@@ -45,7 +41,6 @@ impl Router {
         Router {
             node,
             eventual_store,
-            catalog_requested_at: Mutex::default(),
             served_by: RwLock::default(),
             forwarded_writes: ForwardedWrites::default(),
         }

@@ -4,8 +4,6 @@
 //! The dots of such a range mean other writes, or none, in the ranges that the node knows. The request
 //! waits until the node has caught up, and is otherwise refused with a retryable error.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -17,11 +15,6 @@ use tokio::time::Instant;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::routing::Router;
-
-/// Maximum time that a request waits for this node to learn of a range, among near nodes.
-const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause between two attempts to learn of it.
-const LEARN_PAUSE: Duration = Duration::from_millis(20);
 
 /// The parts of a request that contain dots.
 pub(crate) struct CausalFields<'a> {
@@ -71,73 +64,63 @@ impl Router {
         ranges.iter().copied().find(|id| is_newer(&catalog, *id))
     }
 
-    /// Waits until this node knows that a range serves, has ended or does not exist.
+    /// Finds out whether each of the ranges serves, has ended or does not exist.
     ///
     /// # Errors
     ///
-    /// `RANGE_MOVED`: other nodes may know more about the range, and this node failed to catch up.
-    pub(crate) async fn learn_range(
+    /// `RANGE_MOVED`: other nodes may know more about a range, and this node failed to catch up.
+    #[boxed_future]
+    pub(crate) async fn confirm_ranges(
         &self,
-        range: RangeId,
+        ranges: &[RangeId],
         deadline: Instant,
     ) -> Result<(), GatewayError> {
-        self.refresh_for_range(range, deadline).await?;
-        let awaits_parents = || {
-            let catalog = self.node.catalog();
-            catalog.range(range).is_some() && is_newer(&catalog, range)
-        };
-        if awaits_parents() {
-            self.learn_ranges(&[range], deadline).await;
+        let next_range = self.node.catalog().wire().next_range;
+        if let Some(&range) = ranges.iter().find(|range| range.0 >= next_range) {
+            self.node
+                .confirmed_catalog(deadline)
+                .await
+                .ok_or(GatewayError::RangeMoved { range })?;
         }
-        if awaits_parents() { Err(GatewayError::RangeMoved { range }) } else { Ok(()) }
-    }
-
-    /// Waits until none of the ranges is newer than the catalog, for at most half of the time left.
-    #[boxed_future]
-    pub(crate) async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout = self.node.scaled_timeout(LEARN_TIMEOUT).min(remaining / 2);
-        let mut catalogs = self.node.watch_catalog();
-        let learned = catalogs.wait_for(|catalog| !ranges.iter().any(|id| is_newer(catalog, *id)));
-        let learned = async { drop(learned.await) };
-        let polling = async {
-            while let Some(range) = self.first_newer(ranges) {
-                // On failure the loop asks again.
-                let _ = self.refresh_for_range(range, deadline).await;
-                self.probe_parent_ended(range, timeout).await;
-                tokio::time::sleep(LEARN_PAUSE).await;
+        for &range in ranges {
+            let is_pending =
+                |catalog: &CatalogView| catalog.range(range).is_some() && is_newer(catalog, range);
+            let mut catalogs = self.node.watch_catalog();
+            tokio::select! {
+                biased;
+                _ = catalogs.wait_for(|catalog| !is_pending(catalog)) => {}
+                () = self.probe_parents(range, deadline) => {}
             }
-        };
-        tokio::select! {
-            biased;
-            () = learned => {}
-            () = tokio::time::sleep(timeout) => {}
-            () = polling => {}
+            if is_pending(&self.node.catalog()) {
+                return Err(GatewayError::RangeMoved { range });
+            }
         }
+        Ok(())
     }
 
-    /// Asks the replicas of a range's parent whether the parent has ended. A token does not prove it,
-    /// because any client can construct one.
-    async fn probe_parent_ended(&self, range: RangeId, timeout: Duration) {
+    /// Asks the replicas of a range's parents whether those have ended. A token does not prove it, because any
+    /// client can construct one.
+    async fn probe_parents(&self, range: RangeId, deadline: Instant) {
         let catalog = self.node.catalog();
-        let pending = catalog.range(range).filter(|_| !catalog.serves(range));
-        let Some(&parent) = pending.and_then(|(_, range)| range.lineage.parents.first()) else {
-            return;
-        };
-        let context = Context::new(Instant::now(), Instant::now() + timeout);
-        // An empty request is refused at once, and every refusal reports whether the range has ended.
-        let probe = |node| {
-            let request = Request::Get(v1::GetRequest::default());
-            self.forward(node, parent, request, &context, timeout)
-        };
-        let replicas = catalog.replicas(parent).iter().copied();
-        let peers = replicas.filter(|node| *node != self.node.node_id());
-        let mut responses: FuturesUnordered<_> = peers.map(probe).collect();
-        while let Some(response) = responses.next().await {
-            if response.is_ok_and(|response| response.has_ended) {
-                self.node.record_ended(parent);
-                return;
+        let Some((_, range)) = catalog.range(range) else { return };
+        let context = &Context::new(Instant::now(), deadline);
+        let mut probes = FuturesUnordered::new();
+        for &parent in &range.lineage.parents {
+            for &node in catalog.replicas(parent) {
+                if node == self.node.node_id() {
+                    continue;
+                }
+                probes.push(async move {
+                    // An empty request is refused at once, and every refusal reports whether the range has ended.
+                    let request = Request::Get(v1::GetRequest::default());
+                    let response =
+                        self.forward(node, parent, request, context, context.remaining());
+                    if response.await.is_ok_and(|response| response.has_ended) {
+                        self.node.record_ended(parent);
+                    }
+                });
             }
         }
+        while probes.next().await.is_some() {}
     }
 }

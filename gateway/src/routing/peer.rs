@@ -52,6 +52,7 @@ impl Router {
             digest: context.digest,
             is_rewrite: context.is_rewrite,
             is_owner_only: context.is_owner_only,
+            catalog_epoch: self.node.catalog().epoch(),
             incarnation: self.node.peer_incarnation(node).unwrap_or(0),
         };
         let response = self.node.call_peer(node, range, forward, timeout).await?;

@@ -37,19 +37,12 @@ impl Scanner {
         Ok(opaque::encrypt(&secret, random_bytes(&self.node), position))
     }
 
-    /// Fails with `PAGE_TOKEN_MISMATCH`, or with `NO_MAJORITY` if this node fails to learn the key.
-    pub(crate) async fn decrypt_position(
-        &self,
-        encrypted: &[u8],
-        deadline: Instant,
-    ) -> Result<Bytes, GatewayError> {
-        let mut catalog = self.node.catalog();
-        if catalog.access().session_key().is_empty() {
-            catalog = self.router.newest_or_local_catalog(deadline).await;
-        }
+    /// Fails with `PAGE_TOKEN_MISMATCH`.
+    pub(crate) fn decrypt_position(&self, encrypted: &[u8]) -> Result<Bytes, GatewayError> {
+        let catalog = self.node.catalog();
         let secret = catalog.access().session_key();
         if secret.is_empty() {
-            return Err(key_unavailable());
+            return Err(GatewayError::PageTokenOfOtherRequest);
         }
         opaque::decrypt(secret, encrypted)
             .ok_or(GatewayError::PageToken { problem: "malformed token" })

@@ -81,6 +81,7 @@ impl ForwardHandler for Handler {
                 from,
                 range: RangeId(forward.range),
                 sent_at: (forward.sent_at > 0).then_some(Timestamp(forward.sent_at)),
+                catalog_epoch: forward.catalog_epoch,
             }),
             is_id_generated: false,
             is_session_generated: false,

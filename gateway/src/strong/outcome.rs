@@ -38,7 +38,7 @@ impl StrongPath {
                 GatewayError::field("handle", error.to_string())
             })?;
         let range_id = context.forwarded.map_or(handle.range, |forwarded| forwarded.range);
-        self.router.learn_range(range_id, context.deadline).await?;
+        self.router.confirm_ranges(&[range_id], context.deadline).await?;
         loop {
             match self.outcome_in_lineage(range_id, handle, &request, context).await {
                 Err(GatewayError::RangeEnded { .. }) if !context.is_expired() => {}

@@ -216,10 +216,10 @@ impl StrongPath {
         deadline: Instant,
     ) -> Result<Option<CommittedProposal>, AttemptError> {
         let guard = group.applied().guard;
-        let mut catalog = self.node.catalog();
-        if catalog.epoch() < epoch_of(guard) {
-            catalog = self.router.newest_or_local_catalog(deadline).await;
+        if self.node.catalog().epoch() < epoch_of(guard) {
+            self.node.await_catalog(epoch_of(guard), None, deadline).await;
         }
+        let catalog = self.node.catalog();
         let found = catalog.range(group.range_id());
         let Some((keyspace, _)) = found.filter(|_| catalog.epoch() >= epoch_of(guard)) else {
             return Err(AttemptError::Retryable(GatewayError::CatalogUnknown));
@@ -318,7 +318,8 @@ impl StrongPath {
             catalog.indexes().any(|(_, known)| known.engine_index.id == item.index)
         };
         if catalog.epoch() < request.epoch && !request.claims.iter().all(is_known_index) {
-            catalog = self.router.newest_or_local_catalog(deadline).await;
+            self.node.await_catalog(request.epoch, None, deadline).await;
+            catalog = self.node.catalog();
         }
         let mut lookups = Vec::with_capacity(request.claims.len());
         for (number, wire_claim) in (0..).zip(request.claims) {

@@ -9,6 +9,7 @@ use futures::stream::Stream;
 use quorate_proto::v1;
 use quorate_proto::v1::watch_server::Watch;
 use quorate_types::RangeId;
+use quorate_types::limits::TIMEOUT_DEFAULT;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -30,8 +31,6 @@ use crate::watch::limits::WatchPermit;
 
 /// Default interval between progress notifications.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
-/// Maximum time that a new watch waits for this node to learn of the ranges in its positions.
-const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The intervals that a client may request.
 const PROGRESS_INTERVAL_MS: std::ops::RangeInclusive<u32> = 100..=600_000;
 /// With this header, a watch returns secrets encrypted. Links send it, because they store what they receive.
@@ -84,13 +83,12 @@ impl Watch for WatchService {
         self.watches.authorizer.authorize(&principal, request.get_ref())?;
         let connection = address_of(request.extensions());
         let permit = self.watches.limits.open(connection)?;
-        let name = &request.get_ref().keyspace;
-        self.watches.router.learn_keyspace(name).await;
+        let deadline = Instant::now() + TIMEOUT_DEFAULT;
+        self.watches.router.catalog_with(&request.get_ref().keyspace, deadline).await?;
         // With a stale catalog, the watch would resume in an ancestor and repeat its successors' events.
         let positions = request.get_ref().positions.iter();
         if let Some(newest_range) = positions.map(|position| RangeId(position.range)).max() {
-            let deadline = Instant::now() + START_TIMEOUT;
-            self.watches.router.learn_range(newest_range, deadline).await?;
+            self.watches.router.confirm_ranges(&[newest_range], deadline).await?;
         }
         let decrypts = !request.metadata().contains_key(STORED_VALUES_HEADER);
         let stalls = Some(Stalls::new(&self.watches));

@@ -518,7 +518,7 @@ mod tests {
         };
         let stores = wire::Stores { stores: vec![store], memory: false };
         let request =
-            wire::EventualRequest { generation: None, request: Some(Asks::Stores(stores)) };
+            wire::EventualRequest { request: Some(Asks::Stores(stores)), ..Default::default() };
         let description = names().body(&Body::Eventual(Box::new(request)));
         assert_eq!(description.text, "store key-2 = 41 as n2.1:5 over n2.1:4");
         assert_eq!(description.keys, ["mixed/key-2"]);

@@ -496,7 +496,8 @@ impl StoryCluster {
         use wire::eventual_response::Response as Answers;
         let fetch =
             wire::Fetch { key: key.clone(), wanted: Dots::new().to_bytes(), ..Default::default() };
-        let request = wire::EventualRequest { generation: None, request: Some(Asks::Fetch(fetch)) };
+        let request =
+            wire::EventualRequest { request: Some(Asks::Fetch(fetch)), ..Default::default() };
         let me = process.raft.node_id();
         match process.eventual.handle(me, range, request).await.response {
             Some(Answers::Fetched(fetched)) => self.trace.state(&fetched.state),

@@ -35,14 +35,16 @@ impl RaftNode {
         self.inner.catalog.saved_epoch()
     }
 
-    /// Returns a catalog with all changes acknowledged before this call, or `None` if the meta range does not
-    /// respond.
+    /// Returns a catalog with all changes acknowledged before this call. `None` at the deadline, or earlier if no
+    /// majority of the meta range is reachable. Concurrent calls share their fetches.
     pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
-        let newest = self.inner.updater.fetch_latest_catalog(None, 0, deadline).await?;
-        if newest.epoch > self.catalog().epoch() {
-            self.inner.catalog.adopt(newest);
-        }
-        Some(self.catalog())
+        self.inner.updater.refresh(deadline).await.then(|| self.catalog())
+    }
+
+    /// Waits until this node has opened the replicas of a catalog `epoch` that is known to exist, which it requests
+    /// from `source`. This needs no majority. It gives up after a few seconds, so the caller must check the catalog.
+    pub async fn await_catalog(&self, epoch: u64, source: Option<NodeId>, deadline: Instant) {
+        let _ = tokio::time::timeout_at(deadline, self.inner.await_catalog(epoch, source)).await;
     }
 
     /// Waits until all reachable nodes have at least this catalog epoch, or until the deadline.

@@ -397,12 +397,12 @@ impl Inner {
         id: u64,
         request: wire::EventualRequest,
     ) {
-        if !self.is_new_range(range) {
+        let Some(epoch) = self.epoch_needed_for(range, request.catalog_epoch) else {
             return self.queue_eventual(from, range, id, request);
-        }
-        // The sender has a newer catalog. A refusal would fail the first requests to a new keyspace.
+        };
+        // A refusal would fail the first requests to a new keyspace.
         probe!("catalog: eventual request waited for a new range");
-        let (opened, inner) = (self.await_new_range(range), self.weak.clone());
+        let (opened, inner) = (self.await_catalog(epoch, Some(from)), self.weak.clone());
         tokio::spawn(async move {
             opened.await;
             if let Some(inner) = inner.upgrade() {
@@ -513,8 +513,13 @@ impl Inner {
         {
             self.send_heartbeat(from);
         }
-        if heartbeat.catalog_epoch > self.catalog.borrow().epoch() {
-            let request = wire::CatalogRequest { epoch: self.catalog.borrow().epoch() };
+        self.request_catalog(from, heartbeat.catalog_epoch);
+    }
+
+    /// Asks a peer for its catalog, if its `epoch` is newer than this node's.
+    pub(super) fn request_catalog(&self, from: NodeId, epoch: u64) {
+        let request = wire::CatalogRequest { epoch: self.catalog.borrow().epoch() };
+        if epoch > request.epoch {
             // If this request is lost, the next heartbeat triggers another.
             let _ = self.calls.notify(from, Class::Bulk, 0, Body::CatalogRequest(request));
         }

@@ -306,8 +306,8 @@ pub(crate) struct Inner {
     pub(crate) groups: Arc<Groups>,
     /// Held while groups are opened or closed.
     pub(crate) opening: tokio::sync::Mutex<()>,
-    /// The groups match a catalog that had all ranges with a lower ID.
-    pub(crate) reconciled_below: watch::Sender<RangeId>,
+    /// The last catalog that the groups have been matched to.
+    pub(crate) reconciled: watch::Sender<Arc<CatalogView>>,
     /// Held while a replica is hashed for a status request, which reads all of it.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     pub(crate) catalog: Arc<CatalogStore>,
@@ -560,7 +560,7 @@ impl Inner {
                 config,
                 groups,
                 opening: tokio::sync::Mutex::default(),
-                reconciled_below: watch::Sender::new(RangeId(0)),
+                reconciled: watch::Sender::default(),
                 hashing: Arc::default(),
                 membership: Membership::new(node, catalog.clone()),
                 catalog,

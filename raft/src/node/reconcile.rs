@@ -22,7 +22,7 @@ use crate::node::{Inner, StartError};
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough to hear of a newer catalog in a heartbeat, fetch it, and save it.
-const NEW_RANGE_WAIT_MAX: Duration = Duration::from_secs(2);
+const CATALOG_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Inner {
     /// Opens and closes groups to match the catalog.
@@ -35,28 +35,38 @@ impl Inner {
         }
         let _opening = self.opening.lock().await;
         let view = self.catalog.persist().await?;
-        let next_range = RangeId(view.wire().next_range);
-        self.match_groups_to(view).await?;
-        self.reconciled_below.send_replace(next_range);
+        self.match_groups_to(view.clone()).await?;
+        self.reconciled.send_replace(view);
         Ok(())
     }
 
-    /// Whether a range is so new that this node has not learned of it, or has not opened it yet. The successors of a
-    /// split or merge do not count once they are known, because their parents open them.
-    pub(crate) fn is_new_range(&self, range: RangeId) -> bool {
-        range >= *self.reconciled_below.borrow()
+    /// The catalog epoch without which this node would refuse an eventual request; `None`: it need not wait. The
+    /// successors of a split or merge need none once they are known, because their parents open them.
+    pub(crate) fn epoch_needed_for(&self, range: RangeId, senders_epoch: u64) -> Option<u64> {
+        let reconciled = self.reconciled.borrow().clone();
+        let is_missing = range.0 >= reconciled.wire().next_range
             && self.membership.is_member()
             && (self.catalog.borrow().range(range))
-                .is_none_or(|(_, known)| known.lineage.parents.is_empty())
+                .is_none_or(|(_, known)| known.lineage.parents.is_empty());
+        // A sender that reports no epoch is still ahead, because it knows the range.
+        is_missing.then(|| senders_epoch.max(reconciled.epoch() + 1))
     }
 
-    /// Waits until a [new range](Self::is_new_range) is open, for at most [`NEW_RANGE_WAIT_MAX`].
-    pub(crate) fn await_new_range(&self, range: RangeId) -> impl Future<Output = ()> + use<> {
-        let mut reconciled = self.reconciled_below.subscribe();
+    /// See [`crate::RaftNode::await_catalog`].
+    pub(crate) fn await_catalog(
+        &self,
+        epoch: u64,
+        source: Option<NodeId>,
+    ) -> impl Future<Output = ()> + use<> {
+        if let Some(source) = source {
+            self.request_catalog(source, epoch);
+        }
+        let mut reconciled = self.reconciled.subscribe();
+        let timeout = self.peers.scaled_timeout(CATALOG_WAIT_MAX);
         async move {
-            let opened = reconciled.wait_for(|below| range < *below);
+            let opened = reconciled.wait_for(|catalog| catalog.epoch() >= epoch);
             // After a timeout, the caller continues with what this node has.
-            let _ = tokio::time::timeout(NEW_RANGE_WAIT_MAX, opened).await;
+            let _ = tokio::time::timeout(timeout, opened).await;
         }
     }
 

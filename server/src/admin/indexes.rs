@@ -25,8 +25,7 @@ impl Admin<'_> {
         deadline: Instant,
     ) -> Result<v1::CreateIndexResponse, GatewayError> {
         let (name, requested) = (&request.keyspace, request.index.unwrap_or_default());
-        self.router().learn_keyspace(name).await;
-        let catalog = self.node().catalog();
+        let catalog = self.router().catalog_with(name, deadline).await?;
         let keyspace = any_keyspace(&catalog, name)?;
         check_open(keyspace)?;
         check_index(&requested, &keyspace.options)?;
@@ -74,7 +73,7 @@ impl Admin<'_> {
         request: v1::DropIndexRequest,
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError> {
-        let catalog = self.router().newest_or_local_catalog(deadline).await;
+        let catalog = self.freshest_catalog(deadline).await;
         let id = index(&catalog, &request.keyspace, &request.name)?.engine_index.id;
         let changed =
             self.change_catalog(deadline, &request.keyspace, |base| Ok(without_index(base, id)));
@@ -94,7 +93,7 @@ impl Admin<'_> {
         request: v1::ListIndexesRequest,
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError> {
-        let catalog = self.router().newest_or_local_catalog(deadline).await;
+        let catalog = self.freshest_catalog(deadline).await;
         let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
         let reports = if all.iter().any(IndexView::is_unfinished) {
             index_reports(self.node()).await

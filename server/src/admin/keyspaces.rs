@@ -93,8 +93,7 @@ impl Admin<'_> {
         request: v1::AlterKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::AlterKeyspaceResponse, GatewayError> {
-        self.router().learn_keyspace(&request.name).await;
-        let catalog = self.node().catalog();
+        let catalog = self.router().catalog_with(&request.name, deadline).await?;
         let current = any_keyspace(&catalog, &request.name)?;
         check_open(current)?;
         let mut wire = request.options.unwrap_or_default();
@@ -150,8 +149,7 @@ impl Admin<'_> {
         request: v1::DropKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::DropKeyspaceResponse, GatewayError> {
-        self.router().learn_keyspace(&request.name).await;
-        let catalog = self.node().catalog();
+        let catalog = self.router().catalog_with(&request.name, deadline).await?;
         let keyspace = any_keyspace(&catalog, &request.name)?;
         let (name, id) = (keyspace.name.as_str(), keyspace.id.0);
         self.change_catalog(deadline, name, |base| {
@@ -169,13 +167,14 @@ impl Admin<'_> {
     pub async fn list_keyspaces(
         self,
         request: &v1::ListKeyspacesRequest,
+        deadline: Instant,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
-        self.router().learn_keyspace(&request.name).await;
-        let catalog = self.node().catalog();
         let keyspaces = if request.name.is_empty() {
+            let catalog = self.node().catalog();
             check_catalog_loaded(&catalog)?;
             catalog.keyspaces().iter().map(|it| keyspace_to_wire(&catalog, it)).collect()
         } else {
+            let catalog = self.router().catalog_with(&request.name, deadline).await?;
             vec![keyspace_to_wire(&catalog, any_keyspace(&catalog, &request.name)?)]
         };
         Ok(v1::ListKeyspacesResponse { keyspaces })
@@ -192,13 +191,14 @@ impl Admin<'_> {
         self,
         principal: &Principal,
         request: &v1::ListKeyspacesRequest,
+        deadline: Instant,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
         let name = &*request.name;
         if !name.is_empty() && !self.authorizer().has_any_grant(principal, name, &[]) {
             self.authorizer()
                 .authorize_one(principal, &Requirement::Any(name.into(), Permission::Read))?;
         }
-        let mut listed = self.list_keyspaces(request).await?;
+        let mut listed = self.list_keyspaces(request, deadline).await?;
         listed.keyspaces.retain_mut(|keyspace| {
             let name = &keyspace.name;
             if let Some(options) = &mut keyspace.options {

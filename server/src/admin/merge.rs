@@ -31,7 +31,7 @@ impl Admin<'_> {
         request: &v1::MergeRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MergeRangeResponse, GatewayError> {
-        let catalog = self.router().newest_or_local_catalog(deadline).await;
+        let catalog = self.freshest_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         check_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;

@@ -57,6 +57,13 @@ impl<'a> Admin<'a> {
         self.gateway.node()
     }
 
+    /// The catalog from which a command reports: the confirmed one, or else the local copy, so that a node without
+    /// a majority still responds. It leaves half of the time to the command.
+    async fn freshest_catalog(self, deadline: Instant) -> Arc<CatalogView> {
+        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        self.node().confirmed_catalog(until).await.unwrap_or_else(|| self.node().catalog())
+    }
+
     fn router(self) -> &'a Router {
         self.gateway.router()
     }

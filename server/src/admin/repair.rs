@@ -82,8 +82,8 @@ impl Admin<'_> {
         let peer = reachable.find(|node| self.node().peer_reachable(**node));
         let peer = *peer.ok_or("no replica is reachable")?;
         let request = EventualRequest {
-            generation: None,
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
+            ..Default::default()
         };
         let response = self
             .node()

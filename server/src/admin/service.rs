@@ -41,6 +41,20 @@ impl AdminService {
         let principal = Principal::from_extensions(request.extensions());
         self.gateway.authorizer().authorize(&principal, request.get_ref())
     }
+
+    /// Like `permit`, and checks that the keyspace exists, unless its `name` is empty.
+    async fn permit_in<T: RequiresPermissions + Sync>(
+        &self,
+        name: &str,
+        request: &Request<T>,
+    ) -> Result<(), Status> {
+        self.permit(request)?;
+        if !name.is_empty() {
+            self.gateway.router().catalog_with(name, deadline_of(request)?).await?;
+        }
+        // Check again, because the catalog may have been refreshed.
+        Ok(self.permit(request)?)
+    }
 }
 
 #[tonic::async_trait]
@@ -80,7 +94,9 @@ impl admin_server::Admin for AdminService {
         request: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        let listed = self.gateway.admin().visible_keyspaces(&principal, request.get_ref());
+        let deadline = deadline_of(&request)?;
+        let listed =
+            self.gateway.admin().visible_keyspaces(&principal, request.get_ref(), deadline);
         let listed = listed.await?;
         Ok(Response::new(listed))
     }
@@ -182,11 +198,7 @@ impl admin_server::Admin for AdminService {
         &self,
         request: Request<v1::RangesRequest>,
     ) -> Result<Response<v1::RangesResponse>, Status> {
-        self.permit(&request)?;
-        let name = &request.get_ref().keyspace;
-        self.gateway.router().learn_keyspace(name).await;
-        // Check again, because the catalog may have been refreshed.
-        self.permit(&request)?;
+        self.permit_in(&request.get_ref().keyspace, &request).await?;
         Ok(Response::new(self.gateway.admin().ranges(request.get_ref()).await?))
     }
 
@@ -310,11 +322,7 @@ impl admin_server::Admin for AdminService {
         mut request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
         default_keyspace(&mut request.get_mut().keyspace);
-        self.permit(&request)?;
-        let name = &request.get_ref().keyspace;
-        self.gateway.router().learn_keyspace(name).await;
-        // Check again, because the catalog may have been refreshed.
-        self.permit(&request)?;
+        self.permit_in(&request.get_ref().keyspace, &request).await?;
         let mut response = self.gateway.admin().explain(request.get_ref())?;
         if let Some(key) = &request.get_ref().key {
             response.hot_key = self.gateway.admin().explained_hot_key(key, &response).await;

@@ -25,7 +25,7 @@ impl Admin<'_> {
         request: &v1::SplitRangeRequest,
         deadline: Instant,
     ) -> Result<v1::SplitRangeResponse, GatewayError> {
-        let catalog = self.router().newest_or_local_catalog(deadline).await;
+        let catalog = self.freshest_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let (range, split_key) = keyspace.route(&request.key);

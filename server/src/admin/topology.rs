@@ -40,7 +40,7 @@ impl Admin<'_> {
         request: &v1::MoveRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MoveRangeResponse, GatewayError> {
-        let view = self.router().newest_or_local_catalog(deadline).await;
+        let view = self.freshest_catalog(deadline).await;
         let (range, from) = (RangeId(request.range), NodeId(request.from));
         let (holders, moves) = (view.replicas(range), view.moves(range));
         if holders.is_empty() {
@@ -182,7 +182,7 @@ impl Admin<'_> {
         deadline: Instant,
     ) -> Result<v1::DrainNodeResponse, GatewayError> {
         let node = NodeId(request.node);
-        let mut view = self.router().newest_or_local_catalog(deadline).await;
+        let mut view = self.freshest_catalog(deadline).await;
         let is_draining = |view: &CatalogView| view.node(node).is_some_and(|one| one.draining);
         if is_draining(&view) == request.cancel || view.node(node).is_none_or(|one| one.removed) {
             let change = |base: &wire::Catalog| {
@@ -322,7 +322,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
 
     /// Gives up an unreachable node's data, and fails until its replicas have been rebuilt.
     async fn rebuild_lost_node(&self, node: NodeId, deadline: Instant) -> Result<(), GatewayError> {
-        let view = self.router().newest_or_local_catalog(deadline).await;
+        let view = self.freshest_catalog(deadline).await;
         let left = view.ranges_to_rebuild(node);
         if left == 0 {
             return Ok(());
@@ -391,7 +391,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
     ) -> Result<Arc<CatalogView>, GatewayError> {
         match self.node().update_catalog(deadline, change).await {
             Err(refused @ UpdateError::Refused(_)) => {
-                let newest = self.router().newest_or_local_catalog(deadline).await;
+                let newest = self.freshest_catalog(deadline).await;
                 if has_started(&newest) {
                     return Ok(newest);
                 }

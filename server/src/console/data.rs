@@ -65,7 +65,8 @@ async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value
 async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response {
     let principal = Principal::from_extensions(request.extensions());
     let all = v1::ListKeyspacesRequest::default();
-    let listed = match gateway.admin().visible_keyspaces(&principal, &all).await {
+    let deadline = tokio::time::Instant::now() + quorate_types::limits::TIMEOUT_DEFAULT;
+    let listed = match gateway.admin().visible_keyspaces(&principal, &all, deadline).await {
         Ok(listed) => listed,
         Err(refused) => return error_response(&refused.into()),
     };

@@ -66,8 +66,7 @@ pub(crate) async fn link_step(
     request: v1::LinkStepRequest,
     deadline: Instant,
 ) -> Result<v1::LinkStepResponse, GatewayError> {
-    gateway.router().learn_keyspace(&request.keyspace).await;
-    let catalog = gateway.node().catalog();
+    let catalog = gateway.router().catalog_with(&request.keyspace, deadline).await?;
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     if request.incarnation != ANY_INCARNATION && request.incarnation != keyspace.incarnation {
         let problem = INCARNATION_CHANGED;

@@ -129,6 +129,7 @@ impl GatewayError {
             Self::NotImplemented { .. }
             | Self::TopologyUnknown
             | Self::CatalogUnknown
+            | Self::CatalogUnconfirmed { .. }
             | Self::AlreadyInUse(_)
             | Self::TimedOut
             | Self::NoTtlToKeep

@@ -72,6 +72,11 @@ pub enum GatewayError {
         "this node has not loaded the cluster's keyspaces yet: it has just joined, or cannot reach a majority of nodes"
     )]
     CatalogUnknown,
+    /// This node's catalog refuses the request, but may be stale. No effect; another node may serve it.
+    #[error(
+        "this node failed to confirm that its catalog (epoch {epoch}) is current; retry, or use another node. By that catalog: {refusal}"
+    )]
+    CatalogUnconfirmed { epoch: u64, refusal: Box<GatewayError> },
     /// The keyspace is being restored or imported. No effect.
     #[error("keyspace `{0}` is being restored or imported; if that was interrupted, run it again")]
     Restoring(String),
@@ -495,6 +500,7 @@ impl GatewayError {
             | Self::ResponseTooLarge { .. }
             | Self::RevisionFuture { .. } => Code::OutOfRange,
             Self::CatalogUnknown
+            | Self::CatalogUnconfirmed { .. }
             | Self::Restoring(_)
             | Self::IndexBuilding(_)
             | Self::NoLeader { .. }
@@ -546,7 +552,10 @@ impl GatewayError {
             Self::RevisionFuture { .. } => Reason::RevisionFuture,
             Self::PageToken { .. } | Self::PageTokenOfOtherRequest => Reason::PageTokenMismatch,
             Self::SessionToken { .. } => Reason::TokenInvalid,
-            Self::CatalogUnknown | Self::Restoring(_) | Self::NoLeader { .. } => Reason::NoLeader,
+            Self::CatalogUnknown
+            | Self::CatalogUnconfirmed { .. }
+            | Self::Restoring(_)
+            | Self::NoLeader { .. } => Reason::NoLeader,
             Self::NoMajority { .. } => Reason::NoMajority,
             Self::RangeMoved { .. } | Self::RangeEnded { .. } => Reason::RangeMoved,
             Self::NotCaughtUp { .. } | Self::SessionBehind { .. } | Self::RangeUnknown { .. } => {
@@ -602,6 +611,7 @@ impl GatewayError {
             | Self::Access(_)
             | Self::Field { .. }
             | Self::CatalogUnknown
+            | Self::CatalogUnconfirmed { .. }
             | Self::Restoring(_)
             | Self::KeyspaceNotFound { .. }
             | Self::KeyspaceExists { .. }
@@ -656,6 +666,18 @@ impl GatewayError {
             _ if self.code() == Code::Unavailable => Some(UNAVAILABLE_RETRY_AFTER),
             _ => None,
         }
+    }
+
+    /// Whether this node might not have refused the request if it had a newer catalog.
+    pub(crate) fn depends_on_catalog(&self) -> bool {
+        matches!(
+            self,
+            Self::CatalogUnknown
+                | Self::KeyspaceNotFound { .. }
+                | Self::IndexNotFound { .. }
+                | Self::IndexBuilding(_)
+                | Self::PageTokenOfOtherRequest
+        )
     }
 
     /// The probable leader, if this error comes from a node that is not the leader.

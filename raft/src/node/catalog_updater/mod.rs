@@ -62,6 +62,8 @@ pub(crate) struct CatalogUpdater {
     peers: Arc<Peers>,
     /// The number of attempts at nodes that were not connected, over all updates.
     blind_attempts: AtomicUsize,
+    /// When the last successful refresh began. Locked during a refresh.
+    refreshed_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl CatalogUpdater {
@@ -80,6 +82,7 @@ impl CatalogUpdater {
             catalog,
             peers,
             blind_attempts: AtomicUsize::new(0),
+            refreshed_at: tokio::sync::Mutex::default(),
         }
     }
 
@@ -126,6 +129,46 @@ impl CatalogUpdater {
             }
         }
         Err(UpdateError::TimedOut)
+    }
+
+    /// Adopts the latest catalog, and returns whether it could. See [`crate::RaftNode::confirmed_catalog`].
+    #[boxed_future]
+    pub(crate) async fn refresh(&self, deadline: Instant) -> bool {
+        let called_at = Instant::now();
+        let refreshed = async {
+            let mut refreshed_at = self.refreshed_at.lock().await;
+            while refreshed_at.is_none_or(|at| at <= called_at) {
+                let started = Instant::now();
+                if let Some(newest) = self.fetch_latest_catalog(None, 0, deadline).await {
+                    if newest.epoch > self.catalog.current().epoch() {
+                        self.catalog.adopt(newest);
+                    }
+                    *refreshed_at = Some(started);
+                    break;
+                }
+                if !self.reaches_meta_majority() {
+                    return false;
+                }
+                tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
+            }
+            true
+        };
+        let cut_off = async {
+            tokio::time::sleep(self.attempt_timeout()).await;
+            while self.reaches_meta_majority() {
+                tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            is_refreshed = refreshed => is_refreshed,
+            _ = tokio::time::timeout_at(deadline, cut_off) => false,
+        }
+    }
+
+    fn reaches_meta_majority(&self) -> bool {
+        let voters = self.catalog.current().meta_voters();
+        voters.iter().filter(|it| self.peers.is_connected_to(**it)).count() * 2 > voters.len()
     }
 
     /// Fetches the latest catalog by sending an update that always conflicts. Follows leader hints, because a
