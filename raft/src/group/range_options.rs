@@ -34,6 +34,7 @@ pub(crate) fn range_options(
         quota: range_quota(keyspace),
         prefixes: range_prefix_limits(keyspace),
         stores_lease_history: view.is_upgraded(),
+        prunes_expiries: view.is_upgraded(),
         ..RangeOptions::default()
     };
     if keyspace.options.api != Api::Etcd {

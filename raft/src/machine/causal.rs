@@ -307,16 +307,14 @@ impl Machine {
             self.remove(revision, key, store)?;
             return Ok(());
         };
-        for at in live.iter().filter_map(|(_, value)| value.expiry) {
-            self.expiry.insert(at.0, key.clone());
-        }
+        let expiries = Vec::from_iter(live.iter().filter_map(|(_, value)| Some(value.expiry?.0)));
         let version = Version {
             revision: revision.0,
             expiry: stored.expiry,
             value: stored.value,
             causal: stored.causal,
         };
-        store.put(key, version);
+        self.store_version(key, version, &expiries, store);
         Ok(())
     }
 

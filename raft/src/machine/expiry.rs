@@ -2,6 +2,7 @@
 //! to propose removals. Keys are deleted only through the log (`removal`).
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -9,6 +10,8 @@ use bytes::Bytes;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryIndex {
     due: BTreeSet<(u64, Bytes)>,
+    /// The same entries, by key.
+    by_key: BTreeSet<(Bytes, u64)>,
     added: BTreeSet<(u64, Bytes)>,
     removed: BTreeSet<(u64, Bytes)>,
 }
@@ -16,27 +19,47 @@ pub struct ExpiryIndex {
 impl ExpiryIndex {
     /// Rebuilds the index from stored entries (see [`ExpiryIndex::meta_key`]).
     pub fn restore(stored: impl IntoIterator<Item = (u64, Bytes)>) -> ExpiryIndex {
-        ExpiryIndex { due: stored.into_iter().collect(), ..ExpiryIndex::default() }
+        let due = BTreeSet::from_iter(stored);
+        let by_key = due.iter().map(|(at, key)| (key.clone(), *at)).collect();
+        ExpiryIndex { due, by_key, ..ExpiryIndex::default() }
     }
 
     /// Records that a value of `key` expires at `at`, in microseconds since the epoch.
-    ///
-    /// An older entry for the key may remain. It is dropped when it comes due and no longer matches.
     pub fn insert(&mut self, at: u64, key: Bytes) {
         // A slice would keep the whole entry, with its value, in memory until the expiry.
         let entry = (at, Bytes::copy_from_slice(&key));
-        self.removed.remove(&entry);
         if self.due.insert(entry.clone()) {
-            self.added.insert(entry);
+            self.by_key.insert((entry.1.clone(), at));
+            if !self.removed.remove(&entry) {
+                self.added.insert(entry);
+            }
         }
     }
 
-    /// Removes an entry that came due.
+    /// Removes an entry.
     pub fn remove(&mut self, at: u64, key: &Bytes) {
-        let entry = (at, key.clone());
-        if self.due.remove(&entry) && !self.added.remove(&entry) {
+        let Some(entry) = self.due.take(&(at, key.clone())) else { return };
+        self.by_key.remove(&(key.clone(), at));
+        if !self.added.remove(&entry) {
             self.removed.insert(entry);
         }
+    }
+
+    /// Removes the entries of a key, except those for which `is_kept` holds.
+    pub(super) fn retain_of(&mut self, key: &Bytes, is_kept: impl Fn(u64) -> bool) {
+        if self.by_key.is_empty() {
+            return;
+        }
+        let times = self.by_key.range((key.clone(), 0)..=(key.clone(), u64::MAX)).map(|it| it.1);
+        for at in Vec::from_iter(times.filter(|at| !is_kept(*at))) {
+            self.remove(at, key);
+        }
+    }
+
+    /// The first key after `key` that has an entry, or the first of all.
+    pub(super) fn key_after(&self, key: Option<Bytes>) -> Option<Bytes> {
+        let start = key.map_or(Bound::Unbounded, |key| Bound::Excluded((key, u64::MAX)));
+        self.by_key.range((start, Bound::Unbounded)).next().map(|it| it.0.clone())
     }
 
     /// Up to `limit` entries that are due at `now`, soonest first.

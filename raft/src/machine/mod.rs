@@ -19,6 +19,7 @@ pub mod etcd;
 mod evaluation;
 pub mod expiry;
 pub mod footprint;
+mod key_changes;
 mod lease_history;
 pub mod leases;
 mod merge;
@@ -97,6 +98,7 @@ pub struct Machine {
     rejections: RecentRejections,
     expiry: ExpiryIndex,
     deadlines: ExpiryDeadlines,
+    gaps: key_changes::Gaps,
     /// The time at which the entry being applied evaluates keys. `None` between entries, and if no stored value has
     /// expired by then.
     entry_time: Option<ExpiryClock>,
@@ -138,6 +140,7 @@ impl Default for Machine {
             rejections: RecentRejections::default(),
             expiry: ExpiryIndex::default(),
             deadlines: ExpiryDeadlines::default(),
+            gaps: key_changes::Gaps::default(),
             entry_time: None,
             leases: Leases::default(),
             etcd: None,

@@ -187,6 +187,9 @@ impl Machine {
             self.policy_since = revision;
             self.usage = Default::default();
         }
+        if options.prunes_expiries && !self.options.prunes_expiries {
+            self.prune_expiries(store)?;
+        }
         self.options = options;
         self.sync_usage_tracking(store)
     }
@@ -203,9 +206,6 @@ impl Machine {
     ) {
         self.leases.record_write(&write);
         self.tombstones.remove(&write.key);
-        if let Some(at) = expiry {
-            self.expiry.insert(at, write.key.clone());
-        }
         // A plain version's dot is its revision, so the dot is stored only if it differs.
         let explicit_dot = (entry != revision).then(|| {
             let value = Value {
@@ -218,15 +218,9 @@ impl Machine {
             };
             StoredValue::pack(&[(log_dot(entry), value)], revision)
         });
-        store.put(
-            write.key,
-            Version {
-                revision: revision.0,
-                expiry,
-                value: write.value,
-                causal: explicit_dot.flatten().and_then(|stored| stored.causal),
-            },
-        );
+        let causal = explicit_dot.flatten().and_then(|stored| stored.causal);
+        let version = Version { revision: revision.0, expiry, value: write.value, causal };
+        self.store_version(write.key, version, expiry.as_slice(), store);
     }
 
     fn conditional(
@@ -249,7 +243,7 @@ impl Machine {
             if current.is_some() {
                 self.leases.detach(&write.key);
                 self.record_delete(revision, &write.key);
-                store.delete(write.key, revision);
+                self.store_delete(write.key, revision, store);
             }
         } else if !conditional.amendments.is_empty() {
             self.amend(revision, write.key, &conditional.amendments, store)?;
@@ -308,7 +302,7 @@ impl Machine {
         self.leases.detach(&key);
         let Some(version) = store.get(&key)? else { return Ok(false) };
         let existed = !self.is_hidden(&key, version)?;
-        store.delete(key, revision);
+        self.store_delete(key, revision, store);
         Ok(existed)
     }
 
@@ -318,7 +312,11 @@ impl Machine {
         interval: &DeleteInterval,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let keys = store.keys(&interval.start, &interval.end, interval.limit as usize)?;
+        let keys = self.gaps.take_keys(
+            (&interval.start, &interval.end),
+            interval.limit as usize,
+            store,
+        )?;
         let (all, mut expired) = (keys.len() as u64, 0);
         let may_hide = self.entry_time.is_some()
             || self.expiry.next().is_some_and(|at| at <= self.deadlines.last_revision().0);
@@ -326,7 +324,7 @@ impl Machine {
             expired += u64::from(may_hide && self.visible(&key, store)?.is_none());
             self.leases.detach(&key);
             self.record_delete(revision, &key);
-            store.delete(key, revision);
+            self.store_delete(key, revision, store);
         }
         Ok(ApplyOutcome::Written { deleted: all - expired, unseen: expired })
     }

@@ -53,7 +53,7 @@ impl Machine {
             if is_listed && current.causal.is_none() || is_planted(Bug::ExpireNewer) {
                 self.leases.detach(&item.key);
                 self.keep_tombstone(&item.key, &super::live_values(&item.key, Some(current))?);
-                store.delete(item.key, revision);
+                self.store_delete(item.key, revision, store);
                 deleted += 1;
             } else if current.causal.is_some() {
                 probe!("expiry: key with eventual writes");

@@ -73,7 +73,7 @@ impl Machine {
         for key in store.keys(&sweep.start, &sweep.end, usize::MAX)? {
             if !kept.contains(&key) {
                 self.leases.detach(&key);
-                store.delete(key, Revision(sweep.revision));
+                self.store_delete(key, Revision(sweep.revision), store);
             }
         }
         Ok(())
@@ -92,7 +92,7 @@ impl Machine {
         self.leases.past.now = revision;
         self.leases.detach(&key);
         if row.values.is_empty() {
-            store.delete(key, revision);
+            self.store_delete(key, revision, store);
             return Ok(());
         }
         if row.lease != 0 {
