@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::Stream;
-use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend};
 use quorate_storage::engine::Position;
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::planted::{Bug, is_planted};
@@ -19,12 +19,14 @@ use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::pace;
 use crate::consensus::types::{
-    self, Consensus, Entry, LogId, Vote, log_id_from_disk, log_id_to_disk, vote_from_disk,
-    vote_to_disk,
+    self, CommandBytes, Consensus, Entry, LogId, Vote, log_id_from_disk, log_id_to_disk,
+    vote_from_disk, vote_to_disk,
 };
 
 /// Maximum bytes of entries loaded by one read for replication or apply.
 const READ_BYTES_MAX: u64 = 4 << 20;
+/// Maximum size of a command that waits in memory to be applied. openraft reads up to 1,024 entries ahead.
+const READ_AHEAD_COMMAND_BYTES_MAX: usize = 8 << 10;
 
 /// One group's Raft log, as an openraft log store.
 #[derive(Clone, Debug)]
@@ -81,6 +83,11 @@ impl LogStore {
     fn read_batch(&self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.log.read(start..end, READ_BYTES_MAX);
         decode(entries.map_err(io::Error::other)?)
+    }
+
+    /// The entries in `start..end`, which are read as the iterator advances.
+    pub(crate) fn chunks(&self, start: u64, end: u64) -> Chunks {
+        Chunks { store: self.clone(), next: start, end, ready: Vec::new().into_iter() }
     }
 
     /// Checks that there is no gap between the range's table and the start of its log.
@@ -167,9 +174,18 @@ impl RaftLogReader<Consensus> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = self.bounds(range);
-        let chunks =
-            Chunks { store: self.clone(), next: start, end, ready: Vec::new().into_iter() };
-        futures::stream::iter(chunks)
+        let chunks = self.chunks(start, end);
+        // openraft collects the whole stream before it applies any of it, so a backlog must stay in the log.
+        let mut bytes = 0;
+        futures::stream::iter(chunks.map(move |mut entry| {
+            if let Ok(Entry { payload: EntryPayload::Normal(command), .. }) = &mut entry {
+                bytes += command.len() as u64;
+                if command.len() > READ_AHEAD_COMMAND_BYTES_MAX || bytes > READ_BYTES_MAX {
+                    *command = CommandBytes::DEFERRED;
+                }
+            }
+            entry
+        }))
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -181,7 +197,7 @@ impl RaftLogReader<Consensus> for LogStore {
 }
 
 /// Iterates over an index range, reading a few megabytes at a time.
-struct Chunks {
+pub(crate) struct Chunks {
     store: LogStore,
     next: u64,
     end: u64,

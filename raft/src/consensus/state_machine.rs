@@ -21,13 +21,14 @@ use tokio::sync::watch;
 
 use crate::consensus::key_counts::SharedKeyCounts;
 use crate::consensus::lease_wait::LeaseWait;
+use crate::consensus::log_store::{Chunks, LogStore};
 use crate::consensus::overlay_link::OverlayLink;
 use crate::consensus::recent_events::{self, EventFeed};
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::staged::StagedStore;
 use crate::consensus::types::{
-    Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
-    membership_from_wire, membership_to_wire,
+    CommandBytes, Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id,
+    log_id_term, membership_from_wire, membership_to_wire,
 };
 use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
@@ -118,6 +119,8 @@ pub struct RangeMachine {
     on_end: Option<EndHook>,
     /// `None` if the replica does not serve requests.
     pub(crate) lease_wait: Option<LeaseWait>,
+    /// Has the commands that are [`CommandBytes::DEFERRED`].
+    pub(crate) log: Option<LogStore>,
     /// The node's clock, which observes the applied revisions.
     clock: Option<Arc<NodeClock>>,
     /// For planted bugs: entries applied since this start.
@@ -143,6 +146,7 @@ impl RangeMachine {
             startup: Weak::new(),
             on_end: None,
             lease_wait: None,
+            log: None,
             clock: None,
             applied_since_start: 0,
         };
@@ -474,8 +478,20 @@ impl RaftStateMachine<Consensus> for RangeMachine {
     where
         S: Stream<Item = Result<EntryResponder<Consensus>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(item) = entries.try_next().await? {
+        let (mut batch, mut bytes, mut stored) = (Vec::new(), 0, None::<Chunks>);
+        while let Some(mut item) = entries.try_next().await? {
+            if matches!(&item.0.payload, EntryPayload::Normal(it) if *it == CommandBytes::DEFERRED)
+            {
+                let id = item.0.log_id;
+                let end = id.index + 1 + entries.size_hint().0 as u64;
+                stored = stored.or_else(|| Some(self.log.as_ref()?.chunks(id.index, end)));
+                let found = stored
+                    .iter_mut()
+                    .flatten()
+                    .find(|it| it.as_ref().map_or(true, |it| it.log_id == id));
+                item.0 = found
+                    .ok_or_else(|| io::Error::other("a committed entry has left the log"))??;
+            }
             if let EntryPayload::Normal(command) = &item.0.payload {
                 bytes += command.len();
             }

@@ -81,6 +81,9 @@ impl CommandBytes {
         CommandBytes(buffer.into())
     }
 
+    /// Takes the place of a command that stays in the log until it is applied.
+    pub(crate) const DEFERRED: CommandBytes = CommandBytes(Bytes::new());
+
     /// Size of the entry's payload, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.0.len()

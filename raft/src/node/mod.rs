@@ -677,6 +677,7 @@ impl Inner {
         machine.set_overlay_link(&self.overlay);
         machine.set_clock(&self.clock);
         machine.lease_wait = Some(LeaseWait::new(self.clock.clone(), store.voted_term.clone()));
+        machine.log = Some(store.clone());
         machine.set_end_hook(self.end_hook(range));
         // The node may have crashed after the range's last entry, before creating its successors.
         machine.create_successors().await.map_err(restore)?;
