@@ -1,12 +1,14 @@
 //! Reads events that are older than the window of recent events from a range's history, in log order.
 //!
 //! History is sorted by key, so finding the earliest events after a position means scanning all changes since
-//! that position. Such a read yields between steps, and only a few run at a time. The results are cached, for
-//! the same watch's next page and for other watches of the same keys.
+//! that position. One scan therefore lists many writes without their values, which are then read a few pages at a time.
+//! Reads yield between steps, and only a few run at a time. Both results are cached, for the same watch's next page and
+//! for other watches of the same keys.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_raft::{Event, EventFilter, EventPosition, Group};
 use quorate_storage::engine::{EngineError, KeyWrite};
 use quorate_types::batches::Batch;
@@ -15,7 +17,7 @@ use quorate_types::{KeyInterval, RangeId, Revision};
 use tokio::sync::Semaphore;
 use tracing_mutex::parkinglot::Mutex;
 
-use super::earliest::EarliestEvents;
+use super::earliest::{EarliestWrites, ListedWrite};
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 
@@ -23,7 +25,7 @@ use crate::request::errors::range::from_engine_error;
 const READS_MAX: usize = 2;
 /// Maximum number of keys in one step of such a read.
 const STEP_KEYS_MAX: usize = 512;
-/// Maximum bytes of keys and values that one read returns, unless its only event is larger.
+/// Maximum bytes of keys and values that one read returns, apart from its last event.
 const SPAN_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of reads in one node's cache.
 const CACHE_ENTRIES_MAX: usize = 64;
@@ -32,24 +34,30 @@ const CACHE_ENTRIES_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     reads: Semaphore,
-    /// An LRU cache; the most recently used entry is last.
-    cache: Mutex<VecDeque<Arc<EventSpan>>>,
-    /// Maximum bytes of keys and values in the cache.
-    cache_max_bytes: usize,
+    events: Cache<Event>,
+    listings: Cache<ListedWrite>,
+}
+
+/// An LRU cache.
+#[derive(Debug)]
+struct Cache<T> {
+    /// The most recently used span is last.
+    spans: Mutex<VecDeque<Arc<Span<T>>>>,
+    bytes_max: usize,
 }
 
 /// All events of a key interval between two positions.
 #[derive(Debug)]
-struct EventSpan {
+struct Span<T> {
     range: RangeId,
     interval: KeyInterval,
     from: EventPosition,
     to: EventPosition,
-    events: Vec<Event>,
+    events: Vec<T>,
     bytes: usize,
 }
 
-impl EventSpan {
+impl<T> Span<T> {
     /// Whether it has the events that directly follow `from`.
     fn covers(&self, range: RangeId, interval: &KeyInterval, from: &EventPosition) -> bool {
         let reaches = |position: &EventPosition, other: &EventPosition| match position
@@ -68,7 +76,9 @@ impl EventSpan {
             && reaches(from, &self.from)
             && !reaches(from, &self.to)
     }
+}
 
+impl Span<Event> {
     /// The events after `from` that a watch wants, and the position after them.
     fn page(&self, from: &EventPosition, wanted: EventFilter<'_>) -> (Vec<Event>, EventPosition) {
         let passed = |event: &Event| !from.is_before(event.revision, &event.key);
@@ -87,18 +97,53 @@ impl EventSpan {
     }
 }
 
-fn total_bytes(spans: &VecDeque<Arc<EventSpan>>) -> usize {
+fn total_bytes<T>(spans: &VecDeque<Arc<Span<T>>>) -> usize {
     spans.iter().map(|span| span.bytes).sum()
+}
+
+impl<T> Cache<T> {
+    fn new(bytes_max: usize) -> Cache<T> {
+        Cache { spans: Mutex::default(), bytes_max }
+    }
+
+    fn get(
+        &self,
+        range: RangeId,
+        interval: &KeyInterval,
+        from: &EventPosition,
+    ) -> Option<Arc<Span<T>>> {
+        let mut spans = self.spans.lock();
+        let index = spans.iter().position(|span| span.covers(range, interval, from))?;
+        let span = spans.remove(index)?;
+        spans.push_back(span.clone());
+        Some(span)
+    }
+
+    fn insert(&self, span: Span<T>) -> Arc<Span<T>> {
+        let (mut spans, span) = (self.spans.lock(), Arc::new(span));
+        spans.push_back(span.clone());
+        while spans.len() > CACHE_ENTRIES_MAX
+            || (total_bytes(&spans) > self.bytes_max && spans.len() > 1)
+        {
+            spans.pop_front();
+        }
+        span
+    }
 }
 
 impl CatchUp {
     pub(super) fn new(memory: MemoryLimit) -> CatchUp {
-        let cache_max_bytes = memory.bytes(Budget::WatchCache);
-        CatchUp { reads: Semaphore::new(READS_MAX), cache: Mutex::default(), cache_max_bytes }
+        let bytes = memory.bytes(Budget::WatchCache) / 2;
+        CatchUp {
+            reads: Semaphore::new(READS_MAX),
+            events: Cache::new(bytes),
+            listings: Cache::new(bytes),
+        }
     }
 
     pub(super) fn cached_bytes(&self) -> usize {
-        total_bytes(&self.cache.lock())
+        let event_bytes = total_bytes(&self.events.spans.lock());
+        event_bytes + total_bytes(&self.listings.spans.lock())
     }
 
     /// Returns the next events after `from`, up to `through`, and the position after them. A cache miss reads
@@ -116,71 +161,52 @@ impl CatchUp {
         wanted: EventFilter<'_>,
     ) -> Result<(Vec<Event>, EventPosition), GatewayError> {
         let (range, interval) = (group.range_id(), wanted.interval);
-        if let Some(span) = self.cache(range, interval, from) {
+        if let Some(span) = self.events.get(range, interval, from) {
             return Ok(span.page(from, wanted));
         }
         let permit = self.reads.acquire().await;
         let _permit = permit
             .map_err(|_| GatewayError::internal("the semaphore for history reads is closed"))?;
         // Another watch may have read it meanwhile.
-        if let Some(span) = self.cache(range, interval, from) {
+        if let Some(span) = self.events.get(range, interval, from) {
             return Ok(span.page(from, wanted));
         }
         metrics::counter!("quorate_watch_history_reads_total").increment(1);
-        let (events, to) = read_history(group, from, through, events_max, interval).await?;
-        let span = Arc::new(EventSpan {
-            range,
-            interval: interval.clone(),
-            from: from.clone(),
-            to,
-            bytes: events.iter().map(Event::bytes).sum(),
-            events,
-        });
-        self.insert_cached(span.clone());
-        Ok(span.page(from, wanted))
-    }
-
-    fn cache(
-        &self,
-        range: RangeId,
-        interval: &KeyInterval,
-        from: &EventPosition,
-    ) -> Option<Arc<EventSpan>> {
-        let mut cache = self.cache.lock();
-        let index = cache.iter().position(|span| span.covers(range, interval, from))?;
-        let span = cache.remove(index)?;
-        cache.push_back(span.clone());
-        Some(span)
-    }
-
-    fn insert_cached(&self, span: Arc<EventSpan>) {
-        let mut cache = self.cache.lock();
-        cache.push_back(span);
-        while cache.len() > CACHE_ENTRIES_MAX
-            || (total_bytes(&cache) > self.cache_max_bytes && cache.len() > 1)
-        {
-            cache.pop_front();
-        }
+        let listing = match self.listings.get(range, interval, from) {
+            Some(listing) => listing,
+            None => {
+                let bytes_max = self.listings.bytes_max / READS_MAX;
+                self.listings.insert(list_writes(group, from, through, interval, bytes_max).await?)
+            }
+        };
+        let span = read_values(group, &listing, from, events_max).await?;
+        Ok(self.events.insert(span).page(from, wanted))
     }
 }
 
-async fn read_history(
-    group: &Group,
-    from: &EventPosition,
-    through: Revision,
-    events_max: usize,
-    interval: &KeyInterval,
-) -> Result<(Vec<Event>, EventPosition), GatewayError> {
-    let changes = group.table().changes(from.complete_revision().0);
-    let changes = changes.map_err(|error| match error {
+/// Converts the failure to read the events after `from`.
+fn read_error(group: &Group, from: &EventPosition, error: EngineError) -> GatewayError {
+    match error {
         EngineError::BelowFloor { floor, .. } => GatewayError::EventsCollected {
             range: group.range_id(),
             from: Revision(from.complete_revision().0.saturating_add(1)),
             first: Revision(floor.saturating_add(1)),
         },
         other => from_engine_error(other),
-    })?;
-    let mut earliest = EarliestEvents::new(events_max, SPAN_BYTES_MAX);
+    }
+}
+
+/// Lists the earliest writes after `from` that fit in `bytes_max`, up to `through`.
+async fn list_writes(
+    group: &Group,
+    from: &EventPosition,
+    through: Revision,
+    interval: &KeyInterval,
+    bytes_max: usize,
+) -> Result<Span<ListedWrite>, GatewayError> {
+    let changes = group.table().changes(from.complete_revision().0);
+    let changes = changes.map_err(|error| read_error(group, from, error))?;
+    let mut earliest = EarliestWrites::new(bytes_max);
     let mut next = Some(interval.start.clone());
     while let Some(start) = next {
         let mut visit = |written: &KeyWrite<'_>| {
@@ -189,10 +215,10 @@ async fn read_history(
                 && from.is_before(revision, written.key)
                 && earliest.accepts(revision, written.key)
             {
-                earliest.insert(Event {
-                    key: written.key.clone(),
+                earliest.insert(ListedWrite {
                     revision,
-                    version: written.version(),
+                    key: written.key[..].into(),
+                    is_delete: written.is_delete(),
                     author: written.author(),
                 });
             }
@@ -203,5 +229,47 @@ async fn read_history(
             .map_err(from_engine_error)?;
         tokio::task::yield_now().await;
     }
-    Ok(earliest.finish(through))
+    let (events, to) = earliest.finish(through);
+    let bytes = events.iter().map(ListedWrite::bytes).sum();
+    Ok(Span {
+        range: group.range_id(),
+        interval: interval.clone(),
+        from: from.clone(),
+        to,
+        events,
+        bytes,
+    })
+}
+
+/// Reads the values of the next `events_max` listed writes after `from`, or of fewer large ones.
+async fn read_values(
+    group: &Group,
+    listing: &Span<ListedWrite>,
+    from: &EventPosition,
+    events_max: usize,
+) -> Result<Span<Event>, GatewayError> {
+    let first = listing.events.partition_point(|it| !from.is_before(it.revision, &it.key));
+    let (mut events, mut bytes, mut to) = (Vec::<Event>::new(), 0, listing.to.clone());
+    for ListedWrite { revision, key, is_delete, author } in &listing.events[first..] {
+        let is_full = events.len() >= events_max || bytes >= SPAN_BYTES_MAX;
+        if let Some(last) = events.last().filter(|_| is_full) {
+            to = last.position();
+            break;
+        }
+        // Also for a delete: an event must not be served once it has been collected.
+        let version = group.table().get_at(key, revision.0);
+        let version = version.map_err(|error| read_error(group, from, error))?;
+        if version.as_ref().map(|it| it.revision) != (!is_delete).then_some(revision.0) {
+            return Err(GatewayError::internal("the history lacks a write that it has listed"));
+        }
+        let key = Bytes::copy_from_slice(key);
+        let event = Event { key, revision: *revision, version, author: *author };
+        bytes += event.bytes();
+        events.push(event);
+        if events.len().is_multiple_of(STEP_KEYS_MAX) {
+            tokio::task::yield_now().await;
+        }
+    }
+    let (range, interval) = (listing.range, listing.interval.clone());
+    Ok(Span { range, interval, from: from.clone(), to, events, bytes })
 }
