@@ -260,7 +260,11 @@ impl Inner {
             let kept = view.retained_from(keyspace, clock).into_iter().chain(for_link);
             floor = kept.fold(floor, Revision::min);
         }
-        let is_large_step = floor.0 >= at.floor.0.saturating_add(COLLECT_STEP_MICROSECONDS);
+        // Each step wakes the range, so one without writes takes only the steps that halve its history.
+        let is_idle = at.last_change.0.saturating_add(COLLECT_STEP_MICROSECONDS) < clock.now.0;
+        let step = if is_idle { at.last_change.0.saturating_sub(at.floor.0) / 2 } else { 0 };
+        let is_large_step =
+            floor.0 >= at.floor.0.saturating_add(COLLECT_STEP_MICROSECONDS.max(step));
         let is_final_step = floor == at.last_change && floor > at.floor;
         if history > 0 && (is_large_step || is_final_step) {
             self.propose_in_background(group, command::Operation::CollectBelow(floor.0));
