@@ -113,6 +113,11 @@ pub(crate) fn set_aside(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(created)
 }
 
+/// The number of files of a new engine: one for every two CPUs, from 2 to 8. Each has one writer, and a part of the cache.
+pub(crate) fn engine_files() -> u32 {
+    std::thread::available_parallelism().map_or(2, |cpus| (cpus.get() / 2).clamp(2, 8) as u32)
+}
+
 /// Warns if the engine's file system keeps the space of deleted data.
 pub(crate) fn check_file_system(engine_dir: &Path) {
     if platform().is_on_btrfs(engine_dir) {

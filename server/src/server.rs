@@ -556,6 +556,7 @@ fn open(options: &ServerOptions, transport: TransportOptions) -> Result<Resource
     let engine_options = EngineOptions {
         memory_bytes_max: options.memory.engine_bytes,
         cache_bytes: memory.bytes(Budget::EngineCache),
+        files: crate::data_dir::engine_files(),
         ..EngineOptions::default()
     };
     let engine = Engine::open(disk.clone(), &dir, engine_options)
