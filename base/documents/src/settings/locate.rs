@@ -70,12 +70,9 @@ pub(super) fn in_toml(text: &str, path: &[String]) -> Option<u64> {
     Some(position_after(text.get(..offset)?).0)
 }
 
-/// The first line of a `.properties` or `.env` file that starts with a name.
-pub(super) fn in_flat(text: &str, name: &str) -> Option<u64> {
-    let defines = |line: &str| {
-        let line = line.trim_start();
-        let rest = line.strip_prefix("export ").unwrap_or(line).trim_start().strip_prefix(name);
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['=', ':', ' ', '\t']))
-    };
-    text.lines().zip(1..).find(|(line, _)| defines(line)).map(|(_, number)| number)
+/// The first line of a `.properties` or `.env` file that defines a name.
+pub(super) fn in_flat(form: super::SettingsForm, text: &str, name: &str) -> Option<u64> {
+    let entry =
+        super::outline::outline(form, text)?.entries.into_iter().find(|it| it.name == name)?;
+    Some(position_after(text.get(..entry.name_span.start)?).0)
 }

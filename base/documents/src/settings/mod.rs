@@ -109,7 +109,9 @@ impl SettingsForm {
                 locate::in_yaml(&json, None, path)
             }
             Self::Document(Form::Toml) => locate::in_toml(text, path),
-            Self::Properties | Self::Env => locate::in_flat(&with_line_feeds(text), path.first()?),
+            Self::Properties | Self::Env => {
+                locate::in_flat(self, &with_line_feeds(text), path.first()?)
+            }
         }
     }
 }
