@@ -278,12 +278,14 @@ async fn a_leased_value_is_exported_with_the_end_of_its_lease() {
     assert_eq!(minutes("committed", "").await, [Some(10), None]);
     assert_eq!(minutes("eventual", "--level eventual:one").await, [Some(10), None]);
 
-    let (scanned, file) =
-        (cluster.expect(0, "scan k/ -o json").await.text(), cluster.dir().join("scan.jsonl"));
-    assert!(scanned.contains(&format!("\"lease\":\"{lease}\"")), "{scanned}");
-    std::fs::write(&file, scanned.as_bytes()).unwrap();
-    let imported = cluster.run(&["import", file.to_str().unwrap(), "--prefix", "copy/"]).await;
-    assert!(imported.code != 0 && imported.stderr.contains("has a lease"), "{imported:?}");
+    for command in ["scan k/ -o json", "get k/lock -o json"] {
+        let (shown, file) =
+            (cluster.expect(0, command).await.text(), cluster.dir().join("k.jsonl"));
+        assert!(shown.contains(&format!("\"lease\":\"{lease}\"")), "{shown}");
+        std::fs::write(&file, shown.as_bytes()).unwrap();
+        let imported = cluster.run(&["import", file.to_str().unwrap(), "--prefix", "copy/"]).await;
+        assert!(imported.code != 0 && imported.stderr.contains("has a lease"), "{imported:?}");
+    }
     assert!(client.get("copy/k/lock").await.unwrap().entry.is_none());
 
     client.revoke_lease(lease).await.unwrap();

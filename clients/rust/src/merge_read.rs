@@ -157,7 +157,7 @@ impl MergeRead<'_> {
     /// The options and the expiry of a write whose value is made from `sources`.
     fn lifetime_of(&self, sources: &[&Entry]) -> (WriteOptions, Expiry) {
         let mut options = self.options.clone();
-        let is_from_log = |value: &&Entry| value.dot.is_empty() || value.dot.starts_with("log:");
+        let is_from_log = |value: &&Entry| value.is_from_log();
         let own = self.lease.filter(|id| *id != LeaseId::LINKED && sources.iter().any(is_from_log));
         let linked = sources.iter().find_map(|value| LeaseId::linked_to(&value.dot));
         options.lease = options.lease.or(own).or(linked);

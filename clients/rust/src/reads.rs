@@ -38,6 +38,25 @@ impl Client {
         Ok(self.run_get(key.into(), &options, false).await?.into())
     }
 
+    /// Like [`get_with`](Self::get_with), but also sets the `lease` of the value that has one. At an eventual level, the
+    /// replica may have to wait for the range's log.
+    ///
+    /// # Errors
+    ///
+    /// As [`get_with`](Self::get_with).
+    pub async fn get_with_lease(
+        &self,
+        key: impl Into<Bytes>,
+        options: ReadOptions,
+    ) -> Result<Got, ClientError> {
+        let response = self.run_get(key.into(), &options, true).await?;
+        let lease = (response.lease != 0).then_some(quorate_types::LeaseId(response.lease));
+        let mut got = Got::from(response);
+        let values = got.entry.iter_mut().chain(&mut got.siblings);
+        values.filter(|it| it.is_from_log()).for_each(|it| it.lease = lease);
+        Ok(got)
+    }
+
     pub(crate) async fn run_get(
         &self,
         key: Bytes,

@@ -38,6 +38,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Whether a strong write has stored it. Only such a value has a lease.
+    pub(crate) fn is_from_log(&self) -> bool {
+        self.dot.is_empty() || self.dot.starts_with("log:")
+    }
+
     /// The contents as one value: a plain value, a counter's sum in decimal, or a set or map as
     /// [JSON](crate::value_json::typed_text).
     pub fn flat_value(&self) -> Bytes {

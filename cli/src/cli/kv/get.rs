@@ -45,7 +45,13 @@ pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), C
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
     let options = ReadOptions { at: args.at.map(Revision), ..args.consistency.read()? };
-    let got = client.get_with(key.clone(), options).await?;
+    // Without the lease, an import of the output would make the key permanent. An eventual read must not wait for it.
+    let mut rungs = options.ladder.iter().flat_map(|it| it.rungs());
+    let got = if output.is_json() && !rungs.any(|it| it.level.is_eventual()) {
+        client.get_with_lease(key.clone(), options).await?
+    } else {
+        client.get_with(key.clone(), options).await?
+    };
     // Before the context is saved, which would cover the values that are not printed.
     if args.raw && !output.is_json() {
         refuse_siblings(&key, &got)?;
