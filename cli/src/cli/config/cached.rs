@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::Client;
 use quorate_client::cached::{CachedError, CachedLadder, CachedOptions};
-use quorate_client::config::{ConfigValues, LiveConfig, Startup, merge_layers};
+use quorate_client::config::{ConfigValues, LiveConfig, Startup, empty_layers, merge_layers};
 use quorate_types::chain;
 
 use super::read::warn_of_empty_layers;
@@ -53,7 +53,7 @@ impl CachedArgs {
         let cached = client.cached(options).await.map_err(cached_error)?;
         let warn = |warning: &str| output.notice(&format!("warning: {warning}"));
         let startup = Startup::read(cached, ladder, warn).await.map_err(cached_error)?;
-        warn_of_empty_layers(output, startup.values(), &self.layers);
+        warn_of_empty_layers(output, empty_layers(startup.values(), &self.layers));
         let receipt = &startup.receipt;
         // Standard output is reserved for the child process or the rendered result.
         if output.receipt && output.is_json() {

@@ -1,17 +1,16 @@
 //! `quorate config diff`: compares a prefix with a bundle, or two stored configurations.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use quorate_client::Client;
-use quorate_client::config::{Change, Config, explain_layers, merge_layers, split_layers};
+use quorate_client::config::{ComparedSide, Comparison, Config};
 use quorate_client::secrets::Secrets;
 
 use super::level::ReadLevel;
-use super::read::{layer_values, no_keys_error, warn_of_empty_layers};
+use super::read::{no_keys_error, warn_of_empty_layers};
 use super::{BundleArgs, preview};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -74,32 +73,6 @@ pub(in crate::cli) struct DiffArgs {
     level: ReadLevel,
 }
 
-/// One of two compared configurations.
-struct Side {
-    /// The effective values, by name.
-    values: BTreeMap<Bytes, Bytes>,
-    /// The names whose effective value is a secret.
-    secret_names: BTreeSet<Bytes>,
-}
-
-impl Side {
-    fn new(
-        config: &Config,
-        stored: &BTreeMap<Bytes, Bytes>,
-        layers: &[String],
-        secrets: &Secrets,
-    ) -> Self {
-        let values = merge_layers(stored, layers);
-        let origins = explain_layers(split_layers(stored, layers));
-        let is_secret = |name: &&Bytes| {
-            let layer = origins.get(*name).map(|it| it.wins.layer.trim_end_matches('/'));
-            let dir = layer.map(|layer| format!("{layer}/")).unwrap_or_default();
-            secrets.covers(&config.prefix().key(&[dir.as_bytes(), &name[..]].concat()))
-        };
-        Self { secret_names: values.keys().filter(is_secret).cloned().collect(), values }
-    }
-}
-
 pub(super) async fn run(args: DiffArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = args.level.config(&client, &args.prefix)?;
@@ -127,39 +100,21 @@ async fn compare(
     config: &Config,
     output: &mut Output,
 ) -> Result<bool, CliError> {
-    let to_config = args.level.config(client, args.to.as_ref().unwrap_or(&args.prefix))?;
-    let to_layers = if args.to_layers.is_empty() { &args.layers } else { &args.to_layers };
-    // Two stacks of one prefix come from one snapshot.
-    let is_one_state = (to_config.prefix(), args.to_step) == (config.prefix(), args.step);
-    let mut layers = args.layers.clone();
-    if is_one_state && !layers.is_empty() {
-        layers.extend_from_slice(to_layers);
-    }
-    let stored = stored_values(config, args.step, &layers).await?;
-    let to_stored = if is_one_state {
-        stored.clone()
-    } else {
-        stored_values(&to_config, args.to_step, to_layers).await?
+    let from =
+        ComparedSide { config: config.clone(), step: args.step, layers: args.layers.clone() };
+    let to = ComparedSide {
+        config: args.level.config(client, args.to.as_ref().unwrap_or(&args.prefix))?,
+        step: args.to_step,
+        layers: args.to_layers.clone(),
     };
-    warn_of_empty_layers(output, &stored, &args.layers);
-    warn_of_empty_layers(output, &to_stored, to_layers);
     let secrets = if args.reveal { Secrets::default() } else { client.secrets().await? };
-    let from = Side::new(config, &stored, &args.layers, &secrets);
-    let to = Side::new(&to_config, &to_stored, to_layers, &secrets);
-    let (mut changes, mut same) = (BTreeMap::new(), 0);
-    for name in BTreeSet::from_iter(from.values.keys().chain(to.values.keys())) {
-        let change = match (from.values.get(name).cloned(), to.values.get(name).cloned()) {
-            (None, Some(after)) => Change::Add { after },
-            (Some(before), None) => Change::Remove { before },
-            (Some(before), Some(after)) if before != after => Change::Replace { before, after },
-            _ => {
-                same += 1;
-                continue;
-            }
-        };
-        changes.insert(name.clone(), change);
+    let Comparison { changes, same, secret_names, empty_layers, empty_prefix, .. } =
+        Comparison::read(from, to, &secrets).await?;
+    if let Some(prefix) = empty_prefix {
+        return Err(no_keys_error(&prefix));
     }
-    let is_masked = |name: &Bytes| [&from, &to].iter().any(|it| it.secret_names.contains(name));
+    warn_of_empty_layers(output, empty_layers.iter().map(String::as_str));
+    let is_masked = |name: &Bytes| secret_names.contains(name);
     // A comparison has no other way to show its values, so it shows them for any number of keys.
     preview::print_changes(output, &changes, is_masked, true)?;
     if !output.is_json() {
@@ -171,17 +126,4 @@ async fn compare(
         ))?;
     }
     Ok(!changes.is_empty())
-}
-
-/// Reads a prefix. One without keys is an error, because it is probably misspelt.
-async fn stored_values(
-    config: &Config,
-    step: Option<u64>,
-    layers: &[String],
-) -> Result<BTreeMap<Bytes, Bytes>, CliError> {
-    let values = layer_values(config, step, layers).await?;
-    if values.is_empty() && step.is_none() {
-        return Err(no_keys_error(config));
-    }
-    Ok(values.into_iter().map(|(name, (value, _))| (name, value)).collect())
 }

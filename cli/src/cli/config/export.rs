@@ -53,7 +53,7 @@ pub(super) async fn run(args: ExportArgs, session: Session) -> Result<(), CliErr
     let config = args.level.config(&client, &args.prefix)?;
     let values = values(&config, args.step).await?;
     if values.is_empty() {
-        return Err(no_keys_error(&config));
+        return Err(no_keys_error(config.prefix()));
     }
     let secrets = client.secrets().await?.under(config.prefix().as_str());
     let name = args.path.as_os_str().as_encoded_bytes().rsplit(|byte| *byte == b'/').next();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_client::config::{Change, Plan};
 use quorate_client::secrets::MASK;
-use quorate_documents::{LineChange, line_changes};
+use quorate_documents::LineChange;
 use quorate_transfer::display_key;
 use serde_json::{Map, Value};
 
@@ -76,27 +76,10 @@ pub(super) fn summary(plan: &Plan) -> String {
 }
 
 fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(), CliError> {
-    if change.before() == change.after() {
-        return output
-            .painted_line(paint.faint("    same value, without its TTL, lease or siblings"));
-    }
-    let text = |value: Option<&Bytes>| match value {
-        Some(value) => String::from_utf8(value.to_vec()).ok(),
-        None => Some(String::new()),
+    let changes = match change.lines() {
+        Ok(changes) => changes,
+        Err(note) => return output.painted_line(paint.faint(format_args!("    {note}"))),
     };
-    let (Some(before), Some(after)) = (text(change.before()), text(change.after())) else {
-        let bytes = |value: Option<&Bytes>| value.map_or(0, Bytes::len);
-        let (before, after) = (bytes(change.before()), bytes(change.after()));
-        return output
-            .painted_line(paint.faint(format_args!("    binary: {before} B to {after} B")));
-    };
-    if before.is_empty() && after.is_empty() {
-        return output.painted_line(paint.faint("    (empty)"));
-    }
-    let changes = line_changes(&before, &after);
-    if changes.iter().all(|change| matches!(change, LineChange::Same(_) | LineChange::Skipped(_))) {
-        return output.painted_line(paint.faint("    only line endings differ"));
-    }
     for change in changes.iter().take(LINES_SHOWN_MAX) {
         output.painted_line(match change {
             LineChange::Same(line) => paint.faint(format_args!("      {}", sanitize_line(line))),

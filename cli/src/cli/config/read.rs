@@ -6,8 +6,8 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::{
-    Config, LayeredValue, Rollout, StepInfo, StepKind, empty_layer_warning, empty_layers,
-    explain_layers, split_layers,
+    Config, ConfigPrefix, LayeredValue, Rollout, StepInfo, StepKind, empty_layer_warning,
+    empty_layers, explain_layers, split_layers,
 };
 use quorate_transfer::display_key;
 use quorate_types::Timestamp;
@@ -92,8 +92,7 @@ pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), C
     let failed_after = |step: u64| failed.iter().filter(move |it| it.step == step + 1);
     let is_from_start = args.limit == 0 || steps.len() < args.limit;
     if steps.is_empty() && failed.is_empty() {
-        let key = config.prefix().as_str().trim_end_matches('/');
-        if let Some((config, name)) = setting_history::enclosing(&client, &args.level, key).await {
+        if let Some((config, name)) = config.enclosing().await {
             return setting_history::print(&client, &config, name.as_bytes(), options, output)
                 .await;
         }
@@ -188,7 +187,7 @@ pub(super) async fn values(
 
 /// Like [`values`], but the current state needs permission only for `layers`, if there are any. Keys outside of
 /// them may then be missing.
-pub(super) async fn layer_values(
+async fn layer_values(
     config: &Config,
     step: Option<u64>,
     layers: &[String],
@@ -200,10 +199,10 @@ pub(super) async fn layer_values(
     Ok(stored.into_iter().map(|(key, value)| (key, (value, None))).collect())
 }
 
-pub(super) fn no_keys_error(config: &Config) -> CliError {
+pub(super) fn no_keys_error(prefix: &ConfigPrefix) -> CliError {
     CliError::refused(
         Exit::NotFound,
-        format!("no keys under {:?}", config.prefix().as_str()),
+        format!("no keys under {:?}", prefix.as_str()),
         "`quorate scan` lists the existing keys",
     )
 }
@@ -219,7 +218,7 @@ pub(super) async fn show(args: ShowArgs, session: Session) -> Result<(), CliErro
         }
     }
     if values.is_empty() {
-        return Err(no_keys_error(&config));
+        return Err(no_keys_error(config.prefix()));
     }
     if !args.layers.is_empty() {
         let values = values.into_iter().map(|(key, (value, _))| (key, value));
@@ -246,7 +245,7 @@ fn show_layers(
     values: &BTreeMap<Bytes, Bytes>,
     mut output: Output,
 ) -> Result<(), CliError> {
-    warn_of_empty_layers(&output, values, &args.layers);
+    warn_of_empty_layers(&output, empty_layers(values, &args.layers));
     for (key, explained) in &explain_layers(split_layers(values, &args.layers)) {
         if output.is_json() {
             let mut object = layered_value_json(&explained.wins);
@@ -270,12 +269,8 @@ fn show_layers(
     output.flush()
 }
 
-pub(super) fn warn_of_empty_layers(
-    output: &Output,
-    values: &BTreeMap<Bytes, Bytes>,
-    layers: &[String],
-) {
-    for layer in empty_layers(values, layers) {
+pub(super) fn warn_of_empty_layers<'a>(output: &Output, layers: impl IntoIterator<Item = &'a str>) {
+    for layer in layers {
         output.notice(&format!("warning: {}", empty_layer_warning(layer)));
     }
 }

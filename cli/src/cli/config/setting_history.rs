@@ -5,7 +5,6 @@ use quorate_client::config::{Config, SettingVersion};
 use quorate_transfer::display_key;
 use serde_json::{Map, Value};
 
-use super::level::ReadLevel;
 use super::read::{row, step_json};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -22,23 +21,6 @@ pub(super) struct Options {
     pub limit: usize,
     /// Whether to show the values of a secret.
     pub reveal: bool,
-}
-
-/// The closest configuration with steps that contains a key, and the key's name in it.
-pub(super) async fn enclosing<'a>(
-    client: &Client,
-    level: &ReadLevel,
-    key: &'a str,
-) -> Option<(Config, &'a str)> {
-    for length in key.rmatch_indices('/').map(|(slash, _)| slash + 1).chain([0]) {
-        let (prefix, name) = key.split_at(length);
-        let config = level.config(client, &prefix.into()).ok()?;
-        // A missing permission for an enclosing prefix ends the search.
-        if !config.steps(1).await.ok()?.is_empty() {
-            return Some((config, name));
-        }
-    }
-    None
 }
 
 pub(super) async fn print(

@@ -1,6 +1,7 @@
 //! Browsing: lists the prefixes that have steps, and the changes of one step.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -32,6 +33,28 @@ impl Client {
     /// See [`ConfigError`]. Requires permission to read the whole keyspace.
     pub async fn config_prefixes(&self, limit: usize) -> Result<Vec<ConfigPrefix>, ConfigError> {
         self.nested_prefixes("", limit).await
+    }
+
+    /// Like [`config_prefixes`](Self::config_prefixes), for those that start with `parent`.
+    ///
+    /// # Errors
+    ///
+    /// See [`ConfigError`]. Requires permission to read the keys that start with `parent`.
+    pub async fn config_prefixes_under(
+        &self,
+        parent: &str,
+        limit: usize,
+    ) -> Result<Vec<ConfigPrefix>, ConfigError> {
+        let mut found = self.nested_prefixes(parent, limit).await?;
+        // The directory of `app/` is named `app`, and a key such as `/a/` is no valid prefix.
+        if let Ok(config) = self.config(parent)
+            && !parent.is_empty()
+            && config.prefix().as_str() == parent
+            && config.head().await?.is_some()
+        {
+            found.insert(0, config.prefix().clone());
+        }
+        Ok(found)
     }
 
     /// Lists up to `limit` prefixes with metadata below `parent`. The empty parent includes itself.
@@ -87,11 +110,25 @@ impl Config {
         number: u64,
         limit: usize,
     ) -> Result<BTreeMap<Bytes, Change>, ConfigError> {
+        Ok(self.changes_within(number, 0..limit).await?.0)
+    }
+
+    /// Returns the changes of a step at these positions in key order, and the number of all its changes.
+    ///
+    /// # Errors
+    ///
+    /// As [`changes_of`](Self::changes_of).
+    pub async fn changes_within(
+        &self,
+        number: u64,
+        positions: Range<usize>,
+    ) -> Result<(BTreeMap<Bytes, Change>, usize), ConfigError> {
         let step = self.step_info(number).await?;
         let text = self.read_chunks(&step.changes).await?;
         let change_list = ChangeList::decode(&text).ok_or_else(|| self.corrupt(number))?;
-        let mut changes = BTreeMap::new();
-        for (key, ContentChange { before, after }) in change_list.0.into_iter().take(limit) {
+        let (mut changes, total) = (BTreeMap::new(), change_list.0.len());
+        let selected = change_list.0.into_iter().take(positions.end).skip(positions.start);
+        for (key, ContentChange { before, after }) in selected {
             let change = match (before, after) {
                 (None, Some(after)) => Change::Add { after: self.content(&after).await? },
                 (Some(before), None) => Change::Remove { before: self.content(&before).await? },
@@ -103,6 +140,6 @@ impl Config {
             };
             changes.insert(key, change);
         }
-        Ok(changes)
+        Ok((changes, total))
     }
 }

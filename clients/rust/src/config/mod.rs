@@ -11,6 +11,7 @@
 
 mod browse;
 mod commit;
+mod comparison;
 mod draft;
 mod error;
 mod history_gc;
@@ -27,6 +28,7 @@ mod setting_history;
 mod step;
 mod store;
 
+pub use comparison::{ComparedSide, Comparison};
 pub use error::ConfigError;
 pub use key_steps::{EarlierValue, KeyChanged, KeySteps, KeyVersion};
 pub use layers::{

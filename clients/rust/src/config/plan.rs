@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_documents::{LineChange, line_changes};
 use quorate_types::Revision;
 
 use super::error::ConfigError;
@@ -47,6 +48,30 @@ impl Change {
             Self::Add { after } | Self::Replace { after, .. } => Some(after),
             Self::Remove { .. } => None,
         }
+    }
+
+    /// Compares the two values line by line. The time is quadratic in the number of lines that differ.
+    ///
+    /// # Errors
+    ///
+    /// A description of a change that lines cannot show, such as that of a binary value.
+    pub fn lines(&self) -> Result<Vec<LineChange<'_>>, String> {
+        if self.before() == self.after() {
+            return Err("same value, without its TTL, lease or siblings".to_owned());
+        }
+        let [before, after] =
+            [self.before(), self.after()].map(|side| side.map_or(&[][..], |value| &value[..]));
+        let (Ok(old), Ok(new)) = (str::from_utf8(before), str::from_utf8(after)) else {
+            return Err(format!("binary: {} B to {} B", before.len(), after.len()));
+        };
+        if old.is_empty() && new.is_empty() {
+            return Err("(empty)".to_owned());
+        }
+        let lines = line_changes(old, new);
+        if lines.iter().all(|line| matches!(line, LineChange::Same(_) | LineChange::Skipped(_))) {
+            return Err("only line endings differ".to_owned());
+        }
+        Ok(lines)
     }
 }
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::error::ConfigError;
+use super::layout::ConfigPrefix;
 use super::step::{ChangeList, StepInfo};
 use super::store::Config;
 
@@ -21,6 +22,22 @@ pub struct SettingVersion {
 }
 
 impl Config {
+    /// Takes this prefix for the key of a setting. Returns the closest configuration with steps that contains the
+    /// key, and the key's name in it. `None` if there is none, or if an enclosing prefix cannot be read.
+    pub async fn enclosing(&self) -> Option<(Config, String)> {
+        let key = self.prefix.as_str().trim_end_matches('/');
+        let mut lengths: Vec<usize> = key.rmatch_indices('/').map(|(slash, _)| slash + 1).collect();
+        lengths.push(0);
+        for length in lengths {
+            let (prefix, name) = key.split_at(length);
+            let config = Config { prefix: ConfigPrefix::new(prefix).ok()?, ..self.clone() };
+            if !config.steps(1).await.ok()?.is_empty() {
+                return Some((config, name.to_owned()));
+            }
+        }
+        None
+    }
+
     /// Lists up to `limit` versions of the setting `name`, newest first; 0 lists all. Of consecutive writes
     /// outside steps, only the last is known.
     ///
