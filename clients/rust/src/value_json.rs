@@ -3,10 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_proto::v1;
 use serde_json::{Map, Value, json};
 
-use crate::typed::typed_value;
 use crate::{Entry, FieldValue, TypedValue};
 
 /// Inserts bytes into an object: as `name` if they are UTF-8, otherwise as `name_base64`.
@@ -38,18 +36,13 @@ pub fn typed_text(typed: &TypedValue) -> String {
 
 /// Inserts what an entry holds: `value`, or `set` or `map`. A counter has both `counter` and its sum as `value`.
 pub fn put_contents(object: &mut Map<String, Value>, entry: &Entry) {
-    if matches!(entry.typed, None | Some(TypedValue::Counter(_))) {
-        put_bytes(object, "value", &entry.value);
+    match &entry.typed {
+        None => put_bytes(object, "value", &entry.value),
+        Some(TypedValue::Counter(sum)) => put_bytes(object, "value", sum.to_string().as_bytes()),
+        Some(TypedValue::Set(_) | TypedValue::Map(_)) => {}
     }
     if let Some(typed) = &entry.typed {
         put_typed(object, typed);
-    }
-}
-
-/// Like [`put_typed`], for a value in its wire form.
-pub fn put_wire_typed(object: &mut Map<String, Value>, wire: v1::TypedValue) {
-    if let Some(typed) = typed_value(wire) {
-        put_typed(object, &typed);
     }
 }
 

@@ -14,7 +14,7 @@ use serde_json::{Map, json};
 use super::error::ApiError;
 use super::request::{ApiRequest, CONTEXT_HEADER, decode_token, encode_token};
 use super::response::{
-    entry_json, key_headers, key_json, receipt_headers, remove_value, set_header, unless_cached,
+    entry_json, key_headers, receipt_headers, remove_value, set_header, unless_cached,
 };
 
 const ROUTE: &str = "/v1/kv/";
@@ -47,7 +47,7 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         return Ok(not_found(headers));
     }
     if is_json || got.typed.is_some() {
-        let body = Json(key_json(&entry, &got.siblings, got.typed));
+        let body = Json(entry_json(&entry, &got.siblings, got.typed));
         return Ok(unless_cached(&request, headers, body));
     }
     if !got.siblings.is_empty() {
@@ -192,7 +192,7 @@ pub(super) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
         ..v1::ScanRequest::default()
     });
     let page: v1::ScanResponse = request.serve(scan, request.context()?).await?;
-    let mut entries: Vec<_> = page.entries.iter().map(entry_json).collect();
+    let mut entries: Vec<_> = page.entries.iter().map(|row| entry_json(row, &[], None)).collect();
     if keys_only {
         entries.iter_mut().for_each(remove_value);
     }

@@ -226,7 +226,7 @@ components:
         expires_at: {type: integer, format: int64, description: Microseconds since the Unix epoch.}
         siblings: {type: array, items: {$ref: "#/components/schemas/Entry"}}
         sibling_count: {type: integer, description: "In a list, the number of other concurrent values."}
-        counter: {type: integer, format: int64}
+        counter: {type: integer, format: int64, description: The sum. `value` has it as text.}
         set: {type: array, items: {type: string}}
         set_base64: {type: array, items: {type: string}}
         map: {type: object}

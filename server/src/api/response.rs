@@ -3,7 +3,7 @@
 use axum::http::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorate_client::value_json::{put_bytes, put_contents, put_wire_typed};
+use quorate_client::value_json::{put_bytes, put_contents};
 use quorate_gateway::request::consistency::explicit_level;
 use quorate_proto::v1;
 use serde_json::{Map, Value};
@@ -104,11 +104,18 @@ pub(super) fn tagged_json(
     unless_cached(request, headers, ([(CONTENT_TYPE, "application/json")], json))
 }
 
-/// Formats a key and its value.
-pub(super) fn entry_json(entry: &v1::KeyValue) -> Map<String, Value> {
+/// Formats a key with its value and the values concurrent with it. A get and a watch event have their counter, set
+/// or map in `typed`; a row of a list has it in `entry`.
+pub(super) fn entry_json(
+    entry: &v1::KeyValue,
+    siblings: &[v1::KeyValue],
+    typed: Option<v1::TypedValue>,
+) -> Map<String, Value> {
+    let mut contents = entry.clone();
+    contents.typed = typed.map(Box::new).or(contents.typed);
     let mut object = Map::new();
     put_bytes(&mut object, "key", &entry.key);
-    put_contents(&mut object, &entry.clone().into());
+    put_contents(&mut object, &contents.into());
     object.insert("revision".to_owned(), entry.revision.into());
     if entry.expires_at != 0 {
         object.insert("expires_at".to_owned(), entry.expires_at.into());
@@ -116,26 +123,14 @@ pub(super) fn entry_json(entry: &v1::KeyValue) -> Map<String, Value> {
     if entry.siblings != 0 {
         object.insert("sibling_count".to_owned(), entry.siblings.into());
     }
+    if !siblings.is_empty() {
+        let siblings = siblings.iter().map(|sibling| entry_json(sibling, &[], None));
+        object.insert("siblings".to_owned(), siblings.collect());
+    }
     object
 }
 
 /// Removes the value from a formatted entry.
 pub(super) fn remove_value(object: &mut Map<String, Value>) {
     object.retain(|name, _| !name.starts_with("value"));
-}
-
-/// Formats a key with its concurrent values, or with its counter, set or map.
-pub(super) fn key_json(
-    entry: &v1::KeyValue,
-    siblings: &[v1::KeyValue],
-    typed: Option<v1::TypedValue>,
-) -> Map<String, Value> {
-    let mut object = entry_json(entry);
-    if let Some(typed) = typed {
-        remove_value(&mut object);
-        put_wire_typed(&mut object, typed);
-    } else if !siblings.is_empty() {
-        object.insert("siblings".to_owned(), siblings.iter().map(entry_json).collect());
-    }
-    object
 }

@@ -27,7 +27,7 @@ use tonic::Status;
 
 use super::error::ApiError;
 use super::request::{ApiRequest, encode_token, invalid_token};
-use super::response::{key_json, remove_value};
+use super::response::{entry_json, remove_value};
 use crate::grpc::auth_layer;
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -191,7 +191,7 @@ impl EventEncoder {
 fn change_json(event: v1::WatchEvent) -> Value {
     let is_delete = event.kind() == watch_event::Kind::Delete;
     let is_tentative = event.state() == watch_event::State::Tentative;
-    let mut object = key_json(&event.entry.unwrap_or_default(), &event.siblings, event.typed);
+    let mut object = entry_json(&event.entry.unwrap_or_default(), &event.siblings, event.typed);
     if is_delete {
         remove_value(&mut object);
     }

@@ -77,7 +77,11 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
 
     cluster.expect(0, "keyspace create hits --conflict counter").await;
     cluster.expect(0, "incr page --keyspace hits").await;
-    assert_eq!(api.get("/v1/kv/page?keyspace=hits&level=eventual:one").await.json()["counter"], 1);
+    let got = api.get("/v1/kv/page?keyspace=hits&level=eventual:one").await.json();
+    let listed = api.get("/v1/kv?keyspace=hits&level=eventual:one").await.json();
+    for entry in [&got, &listed["entries"][0]] {
+        assert_eq!((entry["counter"].as_i64(), entry["value"].as_str()), (Some(1), Some("1")));
+    }
 }
 
 #[tokio::test]
