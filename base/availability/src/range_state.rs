@@ -331,7 +331,11 @@ fn describe_fatal_failures(reachable: &[NodeId], required: usize) -> String {
         return String::new();
     };
     let nodes: Vec<String> = reachable.iter().map(ToString::to_string).collect();
-    format!("{} of nodes {} fail", spare + 1, nodes.join(", "))
+    match (&nodes[..], spare + 1) {
+        ([only], _) => format!("node {only} fails"),
+        (_, 1) => format!("1 of nodes {} fails", nodes.join(", ")),
+        (_, count) => format!("{count} of nodes {} fail", nodes.join(", ")),
+    }
 }
 
 #[cfg(test)]

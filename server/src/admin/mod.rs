@@ -2,7 +2,7 @@
 //!
 //! [`Admin`] implements them on top of the gateway, and `service` offers them over gRPC.
 
-mod advice;
+pub(crate) mod advice;
 pub mod as_json;
 mod availability;
 mod boxed;

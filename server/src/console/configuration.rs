@@ -1,52 +1,42 @@
-//! The console's configuration endpoints: prefixes, their steps, the changes of a step or rollout, rollback
+//! The console's configuration endpoints: prefixes, their status and steps, the history of a setting, rollback
 //! and abort.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_client::config::{Change, Config, ConfigError, Plan, Rollout, StepInfo};
-use quorate_client::secrets::MASK;
-use quorate_documents::{LineChange, line_changes};
-use quorate_types::chain;
-use quorate_types::hex;
+use quorate_client::config::{Config, Plan, Rollout, SettingVersion, StepInfo};
+use quorate_cluster::access::keys::Keys;
+use quorate_types::{Timestamp, format_duration, hex};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::json::bytes_to_json;
-use super::request::{
-    ConsoleRequest, client_error_status, conflict_error, json_or_inline_error, json_response,
-};
+use super::changes::{PLANS, changes_to_json, changes_window};
+use super::json::{PREVIEW_BYTES, key_to_json};
+use super::paging::Window;
+use super::request::{ConsoleRequest, config_error_status, conflict_error, json_response};
 
-const PREFIXES_MAX: usize = 200;
-const STEPS_MAX: usize = 100;
-/// Maximum number of changed keys shown for one step.
-const CHANGES_MAX: usize = 100;
-/// For longer values only the size is shown, because the time to diff them is quadratic in the number of
-/// lines.
-const DIFF_LINES_MAX: usize = 1_000;
-const DIFF_MAX_BYTES: usize = 64 << 10;
+/// Maximum number of prefixes listed under one prefix.
+const PREFIXES_MAX: usize = 10_000;
+/// The number of steps, or of values of a setting or flag, on a page.
+pub(super) const STEPS_MAX: usize = 50;
 
-/// Allows one plan at a time, because a plan holds all values of its prefix in memory.
-static PLANS: Semaphore = Semaphore::const_new(1);
-
-/// Lists the prefixes of a keyspace that have configuration steps.
+/// Lists the prefixes with steps that start with `prefix`, among those that the caller may read.
 pub(super) async fn prefixes(request: ConsoleRequest) -> Response {
-    let listed = async {
-        let found =
-            request.client()?.config_prefixes(PREFIXES_MAX).await.map_err(config_error_status)?;
-        let names: Vec<&str> = found.iter().map(|prefix| prefix.as_str()).collect();
-        Ok(json!({"prefixes": names}))
-    };
-    json_or_inline_error(listed.await)
+    request.respond_inline(Box::pin(load_prefixes(&request)).await)
+}
+
+/// Returns the rollouts, instances and drift of a prefix, as `quorate config status` does.
+pub(super) async fn status(request: ConsoleRequest) -> Response {
+    request.respond_inline(Box::pin(load_status(&request)).await)
 }
 
 /// Lists the steps of a prefix, with the changes made by step `step`. With `back`, shows instead the changes
-/// that a rollback to that step would make. The response also has the prefix's rollout, instances and drift.
+/// that a rollback to that step would make. If `prefix` is the key of a setting, lists its values.
 pub(super) async fn steps(request: ConsoleRequest) -> Response {
-    json_or_inline_error(Box::pin(load_steps(&request)).await)
+    request.respond_inline(Box::pin(load_steps(&request)).await)
 }
 
 /// Rolls back to step `step`, if the changes match the fingerprint `seen` that the page was given.
@@ -60,105 +50,167 @@ pub(super) async fn abort(request: ConsoleRequest) -> Response {
 }
 
 async fn abort_rollout(request: &ConsoleRequest) -> Result<Value, Status> {
-    let aborted = open_config(request)?.abort_rollout_if(request.number("id")?).await;
-    let aborted =
-        aborted.map_err(config_error_status)?.ok_or_else(|| conflict_error("The rollout"))?;
-    Ok(json!({"done": format!("Aborted rollout {}.", aborted.id)}))
+    let aborted = request.config("prefix")?.abort_rollout_if(request.number("id")?).await;
+    aborted.map_err(config_error_status)?.ok_or_else(|| conflict_error("The rollout"))?;
+    Ok(json!({"done": "Its instances return to the applied version."}))
 }
 
-fn open_config(request: &ConsoleRequest) -> Result<Config, Status> {
-    request.client()?.config(&request.query.text("prefix")).map_err(config_error_status)
-}
-
-async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
-    let config = open_config(request)?;
-    let steps = config.steps(STEPS_MAX).await.map_err(config_error_status)?;
-    let chosen = request.number("step")?.or(steps.first().map(|last| last.number));
-    let mut output =
-        json!({"steps": steps.iter().map(step_to_json).collect::<Vec<_>>(), "step": chosen});
-    let _permit = PLANS.acquire().await;
-    output["status"] = match config.status().await {
-        Ok(status) => {
-            if let Some(rollout) = status.rollout.as_ref().filter(|it| it.is_running() && it.source.is_none())
-   // It may have ended meanwhile.
-   && let Ok((plan, author)) = config.staged_plan(rollout).await
-            {
-                let keys = plan.changes.len();
-                let changes = masked_diff(request, &config, plan.changes).await?;
-                output["staged"] = json!({"author": author, "keys": keys, "changes": changes});
+async fn load_prefixes(request: &ConsoleRequest) -> Result<Value, Status> {
+    let (client, wanted) = (request.client()?, request.query.text("prefix"));
+    let mut parents = BTreeSet::new();
+    for keys in request.readable_keys(&request.keyspace) {
+        if let Keys::Prefix(granted) = keys
+            && let Ok(granted) = str::from_utf8(&granted)
+        {
+            if wanted.starts_with(granted) {
+                parents.insert(wanted.clone());
+            } else if granted.starts_with(&wanted) {
+                parents.insert(granted.to_owned());
             }
-            status.to_json()
         }
-        Err(error) => json!({"error": chain(&error)}),
-    };
+    }
+    if parents.is_empty() {
+        // The refusal names the missing permission.
+        parents.insert(wanted);
+    }
+    let (mut names, mut is_cut) = (BTreeSet::new(), false);
+    for parent in parents {
+        let found = client.config_prefixes_under(&parent, PREFIXES_MAX).await;
+        let found = found.map_err(config_error_status)?;
+        is_cut |= found.len() >= PREFIXES_MAX;
+        for prefix in found {
+            names.insert(prefix.as_str().to_owned());
+        }
+    }
+    Ok(json!({"prefixes": names, "cut": is_cut}))
+}
+
+async fn load_status(request: &ConsoleRequest) -> Result<Value, Status> {
+    let config = request.config("prefix")?;
+    let _permit = PLANS.acquire().await;
+    let status = config.status().await.map_err(config_error_status)?;
     let failed = config.failed_rollouts().await.map_err(config_error_status)?;
-    output["failed"] = failed.iter().map(Rollout::to_json).collect();
-    let Some(number) = chosen else {
-        return Ok(output);
-    };
-    let changes = if request.query.bytes("back").is_empty() {
-        config.changes_of(number, CHANGES_MAX).await.map_err(config_error_status)?
-    } else {
-        let plan = config
-            .plan_back_with(chosen, false, restores_secrets(request))
-            .await
-            .map_err(config_error_status)?;
-        let withheld = plan.withheld_secrets.iter().take(CHANGES_MAX);
-        let withheld: Value = withheld.map(|key| bytes_to_json(key, usize::MAX)).collect();
-        output["back"] =
-            json!({"withheld": withheld, "seen": fingerprint(&plan), "keys": plan.changes.len()});
-        plan.changes
-    };
-    output["changes"] = masked_diff(request, &config, changes).await?;
+    let mut output = status.to_json();
+    output["rollout"] = status.rollout.as_ref().map(rollout_to_json).into();
+    output["failed"] = failed.iter().map(rollout_to_json).collect();
+    output["may_write"] = request.may_write(Keys::Prefix(config.prefix().key(b""))).into();
+    let staging = status.rollout.as_ref().filter(|it| it.is_running() && it.source.is_none());
+    // It may have ended meanwhile.
+    if let Some(rollout) = staging
+        && let Ok((plan, author)) = config.staged_plan(rollout).await
+    {
+        let changes = plan_to_json(request, &config, plan, "staged").await?;
+        output["staged"] = json!({"author": author, "changes": changes});
+    }
     Ok(output)
 }
 
-fn restores_secrets(request: &ConsoleRequest) -> bool {
-    request.query.text("back") == "secrets"
+fn rollout_to_json(rollout: &Rollout) -> Value {
+    let mut object = rollout.to_json();
+    object["time"] = Timestamp::from_millis(rollout.time_ms).to_rfc3339().into();
+    object["bake"] = format_duration(Duration::from_millis(rollout.bake_ms)).into();
+    object
 }
 
-async fn masked_diff(
+async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
+    let config = request.config("prefix")?;
+    let window = Window::new(request, "steps", STEPS_MAX)?;
+    let steps = config.steps(window.positions().end).await.map_err(config_error_status)?;
+    let Some(last) = steps.first().map(|last| last.number) else {
+        return Ok(json!({"steps": [], "setting": load_setting(request, &config, window).await?}));
+    };
+    let number = request.number("step")?.unwrap_or(last);
+    let (steps, cursors) = window.of_list(steps);
+    let steps: Vec<Value> = steps.iter().map(step_to_json).collect();
+    let mut output = json!({"steps": steps, "page": cursors, "step": number});
+    let _permit = PLANS.acquire().await;
+    if request.query.bytes("back").is_empty() {
+        let window = changes_window(request, "changes")?;
+        let found = config.changes_within(number, window.positions()).await;
+        let (changes, total) = found.map_err(config_error_status)?;
+        let is_masked = |key: &Bytes| request.is_masked(&config.prefix().key(key));
+        output["changes"] =
+            changes_to_json(request, window.of_rest(changes), total, is_masked).await?;
+    } else {
+        let plan = plan_rollback(request, &config, Some(number)).await?;
+        let withheld: Value = plan.withheld_secrets.iter().map(|key| key_to_json(key)).collect();
+        output["back"] = json!({"withheld": withheld, "seen": fingerprint(&plan)});
+        output["changes"] = plan_to_json(request, &config, plan, "changes").await?;
+    }
+    Ok(output)
+}
+
+/// Lists the values of the setting whose key is the prefix of `config`. Null if there is no such setting.
+async fn load_setting(
     request: &ConsoleRequest,
     config: &Config,
-    changes: BTreeMap<Bytes, Change>,
+    window: Window,
 ) -> Result<Value, Status> {
-    let masked = changes
-        .keys()
-        .filter(|key| request.is_masked(&config.prefix().key(key)))
-        .cloned()
-        .collect();
-    let compared = tokio::task::spawn_blocking(move || changes_to_json(&changes, &masked)).await;
-    compared.map_err(|error| Status::internal(error.to_string()))
+    let Some((enclosing, name)) = config.enclosing().await else {
+        return Ok(Value::Null);
+    };
+    let versions = enclosing.setting_history(name.as_bytes(), window.positions().end).await;
+    let versions = versions.map_err(config_error_status)?;
+    if versions.is_empty() {
+        return Ok(Value::Null);
+    }
+    let is_masked = request.is_masked(&enclosing.prefix().key(name.as_bytes()));
+    let to_json = |version: &SettingVersion| {
+        let value = version.value.as_ref();
+        json!({
+            "step": version.step.as_ref().map(step_to_json),
+            "value": value.map(|value| request.values.to_json(value, PREVIEW_BYTES, is_masked)),
+        })
+    };
+    let (versions, cursors) = window.of_list(versions);
+    let versions: Vec<Value> = versions.iter().map(to_json).collect();
+    let prefix = enclosing.prefix().as_str();
+    Ok(json!({"prefix": prefix, "name": name, "versions": versions, "page": cursors}))
+}
+
+/// Formats the page of a plan's changes that the parameter `cursor` selects.
+async fn plan_to_json(
+    request: &ConsoleRequest,
+    config: &Config,
+    plan: Plan,
+    cursor: &str,
+) -> Result<Value, Status> {
+    let total = plan.changes.len();
+    let page = changes_window(request, cursor)?.of_list(plan.changes);
+    let is_masked = |key: &Bytes| request.is_masked(&config.prefix().key(key));
+    changes_to_json(request, page, total, is_masked).await
+}
+
+async fn plan_rollback(
+    request: &ConsoleRequest,
+    config: &Config,
+    to: Option<u64>,
+) -> Result<Plan, Status> {
+    let restores_secrets = request.query.text("back") == "secrets";
+    config.plan_back_with(to, false, restores_secrets).await.map_err(config_error_status)
 }
 
 async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
     // Retention is set by the client that applies steps, so a rollback from the console drops none.
-    let (config, to) = (open_config(request)?.keep_history(u64::MAX), request.number("step")?);
+    let (config, to) = (request.config("prefix")?.keep_history(u64::MAX), request.number("step")?);
     if let Some(rollout) =
         config.rollout().await.map_err(config_error_status)?.filter(Rollout::is_running)
     {
-        return Err(Status::aborted(format!(
-            "Rollout {} is running; nothing was changed. Wait for it, or abort it.",
-            rollout.id
-        )));
+        let id = rollout.id;
+        return Err(Status::aborted(format!("Rollout {id} is running. Wait for it, or abort it.")));
     }
     let _permit = PLANS.acquire().await;
-    let plan = config
-        .plan_back_with(to, false, restores_secrets(request))
-        .await
-        .map_err(config_error_status)?;
+    let plan = plan_rollback(request, &config, to).await?;
     if fingerprint(&plan) != request.query.text("seen") {
         return Err(conflict_error("The configuration"));
     }
     if !plan.is_worth_a_step() {
-        return Ok(json!({"done": "Nothing to change."}));
+        return Ok(json!({"done": "Nothing had to change."}));
     }
-    let user =
-        request.gateway.authorizer().with_user(&request.principal, |user| user.name().to_owned());
-    let (author, message) = (user.as_deref().unwrap_or("console"), request.query.text("message"));
+    let (author, message) = (request.author(), request.query.text("message"));
     let applied =
-        config.roll_back(&plan, to, author, &message).await.map_err(config_error_status)?;
-    Ok(json!({"done": format!("Rolled back; recorded as step {}.", applied.step.number)}))
+        config.roll_back(&plan, to, &author, &message).await.map_err(config_error_status)?;
+    Ok(json!({"done": format!("Recorded as step {}.", applied.step.number)}))
 }
 
 /// Returns a hash that is equal for plans that make the same changes.
@@ -172,60 +224,14 @@ fn fingerprint(plan: &Plan) -> String {
     hex::encode(&hash.finalize())
 }
 
-fn step_to_json(step: &StepInfo) -> Value {
+pub(super) fn step_to_json(step: &StepInfo) -> Value {
     json!({
         "number": step.number,
         "kind": step.kind,
         "restored": step.restored,
         "author": step.author,
         "message": step.message,
-        "time_ms": step.time_ms,
+        "time": Timestamp::from_millis(step.time_ms).to_rfc3339(),
         "keys": step.added + step.changed + step.removed,
     })
-}
-
-fn changes_to_json(changes: &BTreeMap<Bytes, Change>, masked: &BTreeSet<Bytes>) -> Value {
-    let to_json = |(key, change): (&Bytes, &Change)| {
-        let texts = diffable_text(change.before()).zip(diffable_text(change.after()));
-        let lines = texts.map(|(before, after)| {
-            line_changes(before, after).iter().map(line_to_json).collect::<Value>()
-        });
-        let lines = if masked.contains(key) { Some(json!([["same", MASK]])) } else { lines };
-        json!({
-            "key": bytes_to_json(key, usize::MAX),
-            "before_bytes": change.before().map(Bytes::len),
-            "after_bytes": change.after().map(Bytes::len),
-            "lines": lines,
-        })
-    };
-    changes.iter().take(CHANGES_MAX).map(to_json).collect()
-}
-
-/// Returns a value as text, if it is UTF-8 and short enough to diff. A missing value is the empty string.
-fn diffable_text(value: Option<&Bytes>) -> Option<&str> {
-    let text = std::str::from_utf8(value.map_or(&[], |value| value)).ok();
-    text.filter(|text| text.len() <= DIFF_MAX_BYTES && text.lines().count() <= DIFF_LINES_MAX)
-}
-
-fn line_to_json(line: &LineChange<'_>) -> Value {
-    match line {
-        LineChange::Same(text) => json!(["same", text]),
-        LineChange::Gone(text) => json!(["gone", text]),
-        LineChange::New(text) => json!(["new", text]),
-        LineChange::Skipped(count) => json!(["skipped", count]),
-    }
-}
-
-pub(super) fn config_error_status(error: ConfigError) -> Status {
-    let code = match error {
-        ConfigError::Client(error) => return client_error_status(error),
-        ConfigError::Key { ref source, .. } => source.code(),
-        ConfigError::Moved { .. } => Code::Aborted,
-        ConfigError::NoStep { .. } => Code::NotFound,
-        ConfigError::Damaged { .. } => Code::DataLoss,
-        ConfigError::Invalid(_) | ConfigError::Spread { .. } | ConfigError::TooLarge { .. } => {
-            Code::InvalidArgument
-        }
-    };
-    Status::new(code, chain(&error))
 }

@@ -1,22 +1,24 @@
 //! The console's JSON endpoints. Each runs with the caller's permissions, like the equivalent gRPC call.
 
-use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use quorate_cluster::access::keys::Keys;
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Principal;
 use quorate_gateway::access::rules::Rule;
 use quorate_proto::v1;
 use serde_json::{Value, json};
 
-use super::request::error_response;
-use super::{configuration, flags, keys, ranges};
+use super::json::key_to_json;
+use super::outages::outages_to_json;
+use super::request::{ConsoleRequest, error_response};
+use super::{changes, configuration, flags, keys, ranges};
 use crate::admin::Administer;
 use crate::admin::as_json::{advice_as_json, status_as_json};
 
 /// The paths of the endpoints, and their access rules.
-pub(crate) const PAGES: [(&str, Rule); 12] = [
+pub(crate) const PAGES: [(&str, Rule); 16] = [
+    ("/console/data/session", Rule::User),
     // Every user may see the nodes. Range counts cover only keyspaces that the user may read.
     ("/console/data/cluster", Rule::User),
     // Filtered by the user's permissions.
@@ -26,7 +28,10 @@ pub(crate) const PAGES: [(&str, Rule); 12] = [
     ("/console/data/key", Rule::Request),
     ("/console/data/prefixes", Rule::Request),
     ("/console/data/steps", Rule::Request),
+    ("/console/data/status", Rule::Request),
+    ("/console/data/compare", Rule::Request),
     ("/console/data/flags", Rule::Request),
+    ("/console/data/flag", Rule::Request),
     ("/console/data/do/abort", Rule::Request),
     ("/console/data/do/resolve", Rule::Request),
     ("/console/data/do/roll-back", Rule::Request),
@@ -35,6 +40,7 @@ pub(crate) const PAGES: [(&str, Rule); 12] = [
 
 pub(super) fn router(gateway: Gateway) -> Router {
     Router::new()
+        .route("/console/data/session", get(session))
         .route("/console/data/cluster", get(cluster))
         .route("/console/data/keyspaces", get(keyspaces))
         .route("/console/data/ranges", get(ranges::ranges))
@@ -42,7 +48,10 @@ pub(super) fn router(gateway: Gateway) -> Router {
         .route("/console/data/key", get(keys::key))
         .route("/console/data/prefixes", get(configuration::prefixes))
         .route("/console/data/steps", get(configuration::steps))
+        .route("/console/data/status", get(configuration::status))
+        .route("/console/data/compare", get(changes::compare))
         .route("/console/data/flags", get(flags::flags))
+        .route("/console/data/flag", get(flags::history))
         .route("/console/data/do/abort", post(configuration::abort))
         .route("/console/data/do/resolve", post(keys::resolve))
         .route("/console/data/do/roll-back", post(configuration::roll_back))
@@ -50,23 +59,30 @@ pub(super) fn router(gateway: Gateway) -> Router {
         .with_state(gateway)
 }
 
+/// Returns the names of the cluster, of this node and of the caller.
+async fn session(request: ConsoleRequest) -> Json<Value> {
+    let node = request.gateway.node();
+    let user = request.gateway.authorizer().user_name(&request.principal);
+    Json(json!({"cluster": node.cluster(), "node": node.node_id().0, "user": user}))
+}
+
 /// Returns the nodes, their problems, and the levels that can be served.
-async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value> {
-    let principal = Principal::from_extensions(request.extensions());
-    let overview = gateway.admin().overview(&principal).await;
+async fn cluster(request: ConsoleRequest) -> Json<Value> {
+    let overview = request.gateway.admin().overview(&request.principal).await;
+    let is_visible = |keyspace: &str| !request.readable_keys(keyspace).is_empty();
     Json(json!({
+        "outages": outages_to_json(&request.gateway.node().catalog(), &overview, is_visible),
         "status": status_as_json(&overview.status),
         "served": overview.availability.as_json(),
         "advice": advice_as_json(&overview.advice),
     }))
 }
 
-/// Lists the keyspaces that are visible to the caller.
-async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response {
-    let principal = Principal::from_extensions(request.extensions());
+/// Lists the keyspaces that are visible to the caller, each with the keys that the caller may read.
+async fn keyspaces(request: ConsoleRequest) -> Response {
     let all = v1::ListKeyspacesRequest::default();
-    let deadline = tokio::time::Instant::now() + quorate_types::limits::TIMEOUT_DEFAULT;
-    let listed = match gateway.admin().visible_keyspaces(&principal, &all, deadline).await {
+    let (admin, deadline) = (request.gateway.admin(), request.context.deadline);
+    let listed = match admin.visible_keyspaces(&request.principal, &all, deadline).await {
         Ok(listed) => listed,
         Err(refused) => return error_response(&refused.into()),
     };
@@ -79,7 +95,16 @@ async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response
             "partitioning": options.partitioning,
             "replication": options.replication,
             "ranges": keyspace.ranges.len(),
+            "readable": request.readable_keys(&keyspace.name).iter().map(keys_to_json).collect::<Value>(),
         })
     });
     Json(json!({"keyspaces": entries.collect::<Vec<_>>()})).into_response()
+}
+
+fn keys_to_json(keys: &Keys) -> Value {
+    match keys {
+        Keys::One(key) => json!({"key": key_to_json(key)}),
+        Keys::Prefix(prefix) => json!({"prefix": key_to_json(prefix)}),
+        Keys::Interval(..) => json!({"interval": keys.to_string()}),
+    }
 }

@@ -5,12 +5,15 @@
 //! with the caller's permissions. Configuration and flags are implemented in the client library, so for those
 //! the console acts as a client of its own node (`request`).
 
+mod changes;
 mod configuration;
 mod data;
 mod files;
 mod flags;
 mod json;
 mod keys;
+mod outages;
+mod paging;
 mod partitions;
 pub(crate) mod query;
 mod ranges;

@@ -16,14 +16,12 @@ use quorate_proto::v1;
 use quorate_types::RangeId;
 use serde_json::{Value, json};
 
-use super::json::bytes_to_json;
+use super::json::key_to_json;
 use super::request::error_response;
 use crate::admin::Administer;
 
-/// Maximum number of bytes shown of a range's start key.
-const KEY_DISPLAY_MAX_BYTES: usize = 64;
-
-/// Lists the ranges of the keyspaces that the caller may read in full, since range boundaries reveal keys.
+/// Lists the ranges in key order. It omits the keyspaces that the caller may not read in full, since range
+/// boundaries reveal keys.
 pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> Response {
     let principal = Principal::from_extensions(request.extensions());
     let ranges_request = v1::RangesRequest { sizes: true, ..v1::RangesRequest::default() };
@@ -57,17 +55,19 @@ fn range_to_json(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStat
             "behind": replica.committed.saturating_sub(replica.applied),
         })
     });
-    let leader = range.replicas.iter().find(|one| one.node == range.leader);
+    // A follower remembers its last leader, even if that has failed.
+    let leader = range.replicas.iter().find(|one| one.node == range.leader && one.role == "leader");
     json!({
         "id": range.id,
         "keyspace": range.keyspace,
-        "start": bytes_to_json(&range.start, KEY_DISPLAY_MAX_BYTES),
+        "start": key_to_json(&range.start),
+        "end": key_to_json(&range.end),
         "bucket": range.bucket,
-        "leader": range.leader,
+        "leader": leader.map_or(0, |leader| leader.node),
         "replicas": replicas.collect::<Vec<_>>(),
         "size": leader.and_then(|leader| leader.size_bytes),
         "requests": range.replicas.iter().map(|one| one.requests_per_second).sum::<u64>(),
-        "hot": range.hot_key.as_ref().map(|hot| json!({"key": bytes_to_json(&hot.key, usize::MAX), "share": hot.share})),
+        "hot": range.hot_key.as_ref().map(|hot| json!({"key": key_to_json(&hot.key), "share": hot.share})),
         "problem": gateway.health().linearizable_problem(id),
         "change": catalog.range(id).and_then(|(_, range)| describe_change(range)),
     })

@@ -11,21 +11,31 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
+use quorate_client::config::{Config, ConfigError, RESERVED};
 use quorate_client::{Client, ClientError, ClientOptions, InProcess};
-use quorate_gateway::Gateway;
+use quorate_cluster::access::Permission;
+use quorate_cluster::access::keys::Keys;
+use quorate_cluster::access::view::Requirement;
 use quorate_gateway::access::Principal;
 use quorate_gateway::request::consistency::ladder_to_wire;
 use quorate_gateway::request::context::Context;
 use quorate_gateway::request::handler::Handler;
+use quorate_gateway::request::response::OperationResponse;
+use quorate_gateway::request::secret_marks::is_secret;
+use quorate_gateway::{Gateway, GatewayError};
 use quorate_proto::v1;
+use quorate_proto::v1::pipeline_request::Request as Asked;
 use quorate_tls::Caller;
-use quorate_types::{Effect, Ladder, Mode};
+use quorate_types::{Effect, Ladder, Mode, chain};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
+use super::json::Values;
 use super::query::Query;
 use crate::grpc::guarded_services;
 
@@ -35,6 +45,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_RUNG_BUDGET: &str = "400ms";
 /// A header required on every change, against CSRF: forms and scripts of other sites cannot send it.
 const CSRF_HEADER: &str = "quorate-console";
+/// The header of an error that is `unknown` if the request may have changed data, and otherwise `none`.
+const EFFECT_HEADER: &str = "quorate-effect";
 
 /// A request from the console page.
 pub(super) struct ConsoleRequest {
@@ -42,6 +54,7 @@ pub(super) struct ConsoleRequest {
     pub(super) principal: Principal,
     pub(super) query: Query,
     pub(super) keyspace: String,
+    pub(super) values: Values,
     pub(super) context: Context,
     credentials: Credentials,
 }
@@ -91,6 +104,7 @@ impl FromRequestParts<Gateway> for ConsoleRequest {
         Ok(ConsoleRequest {
             gateway: gateway.clone(),
             principal: Principal::from_extensions(&parts.extensions).per_request(),
+            values: Values::new(query.text("value")),
             query,
             keyspace,
             context: Context::new(now, now + TIMEOUT),
@@ -113,6 +127,76 @@ impl ConsoleRequest {
         let services =
             AuthenticatedServices(guarded_services(&self.gateway), self.credentials.clone());
         Client::in_process(options, Arc::new(services)).map_err(client_error_status)
+    }
+
+    /// Returns the configuration under the prefix in the parameter `name`.
+    pub(super) fn config(&self, name: &str) -> Result<Config, Status> {
+        self.client()?.config(&self.query.text(name)).map_err(config_error_status)
+    }
+
+    /// Authorizes and serves a request whose response has the type `A`.
+    pub(super) async fn serve<A: OperationResponse>(&self, request: Asked) -> Result<A, Status> {
+        let served =
+            self.gateway.boxed().authorize_and_serve(&self.principal, request, self.context);
+        let response = A::unpack(served.await?);
+        Ok(response.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
+    }
+
+    /// The name under which the caller's steps are recorded.
+    pub(super) fn author(&self) -> String {
+        self.gateway.authorizer().user_name(&self.principal).unwrap_or_else(|| "console".to_owned())
+    }
+
+    /// Whether the caller may write all of these keys. It only decides which actions the page offers.
+    pub(super) fn may_write(&self, keys: Keys) -> bool {
+        let need = Requirement::Keys(self.keyspace.as_str().into(), keys, Permission::Write);
+        let authorizer = self.gateway.authorizer();
+        !self.gateway.node().catalog().access().is_enabled()
+            || authorizer.with_user(&self.principal, |it| it.authorize(&need).is_ok()) == Some(true)
+    }
+
+    /// The keys of a keyspace that the caller's grants allow to read, except for reserved keys.
+    pub(super) fn readable_keys(&self, keyspace: &str) -> Vec<Keys> {
+        if !self.gateway.node().catalog().access().is_enabled() {
+            return vec![Keys::ALL];
+        }
+        let authorizer = self.gateway.authorizer();
+        let granted =
+            authorizer.with_user(&self.principal, |it| it.granted_keys(keyspace, Permission::Read));
+        let mut granted = granted.unwrap_or_default();
+        granted.retain(|keys| !keys.bounds().0.starts_with(RESERVED.as_bytes()));
+        granted.sort_by_key(Keys::bounds);
+        granted.dedup();
+        granted
+    }
+
+    /// Whether a key is a secret that the request does not ask to reveal.
+    pub(super) fn is_masked(&self, key: &[u8]) -> bool {
+        let catalog = self.gateway.node().catalog();
+        let keyspace = catalog.keyspace(&self.keyspace);
+        self.query.text("reveal") != "reveal"
+            && keyspace.is_some_and(|keyspace| is_secret(&keyspace.options, key))
+    }
+
+    /// Responds with the JSON of a page or, for a download, with one of the values in it.
+    pub(super) fn respond(&self, result: Result<Value, Status>) -> Response {
+        if result.is_err() || !self.values.is_download() {
+            return json_response(result);
+        }
+        match self.values.download() {
+            Some(value) => value.into_response(),
+            None => error_response(&conflict_error("The value")),
+        }
+    }
+
+    /// Like [`respond`](Self::respond), for a page that stays useful when the cluster cannot respond. Errors other
+    /// than access errors are returned as JSON for the page to show.
+    pub(super) fn respond_inline(&self, result: Result<Value, Status>) -> Response {
+        self.respond(result.or_else(|status| match status.code() {
+            Code::Unauthenticated | Code::PermissionDenied => Err(status),
+            _ if self.values.is_download() => Err(status),
+            _ => Ok(json!({"error": status.message()})),
+        }))
     }
 
     /// Parses a numeric query parameter. Returns `None` if it is absent.
@@ -144,32 +228,43 @@ impl ConsoleRequest {
     }
 }
 
-/// Converts a client error to a status, noting if the change may have been applied.
+/// Converts a client error to a status.
 pub(super) fn client_error_status(error: ClientError) -> Status {
-    let effect =
-        if error.effect() == Effect::None { "" } else { "; the change may have been applied" };
-    Status::new(error.code(), format!("{error}{effect}"))
+    status_with_effect(&error, error.to_string())
+}
+
+/// A status with the code of `error`, which is marked if the request may have changed data.
+fn status_with_effect(error: &ClientError, message: String) -> Status {
+    let mut status = Status::new(error.code(), message);
+    if error.effect() != Effect::None {
+        status.metadata_mut().insert(EFFECT_HEADER, MetadataValue::from_static("unknown"));
+    }
+    status
+}
+
+/// Converts an error of configuration or flags to a status.
+pub(super) fn config_error_status(error: ConfigError) -> Status {
+    let code = match error {
+        ConfigError::Client(error) => return client_error_status(error),
+        ConfigError::Key { ref source, .. } => return status_with_effect(source, chain(&error)),
+        ConfigError::Moved { .. } => Code::Aborted,
+        ConfigError::NoStep { .. } => Code::NotFound,
+        ConfigError::Damaged { .. } => Code::DataLoss,
+        ConfigError::Invalid(_) | ConfigError::Spread { .. } | ConfigError::TooLarge { .. } => {
+            Code::InvalidArgument
+        }
+    };
+    Status::new(code, chain(&error))
 }
 
 /// The error for a change that was not made because of a concurrent modification.
 pub(super) fn conflict_error(subject: &str) -> Status {
-    Status::aborted(format!(
-        "{subject} has changed since it was loaded. No change was made; review it and try again."
-    ))
+    Status::aborted(format!("{subject} has changed since it was loaded. Review it and try again."))
 }
 
 /// Converts a result to a JSON response or an HTTP error.
 pub(super) fn json_response(result: Result<Value, Status>) -> Response {
     result.map_or_else(|status| error_response(&status), |value| Json(value).into_response())
-}
-
-/// Like [`json_response`], for a page that stays useful when the cluster cannot respond. Errors other than access
-/// errors are returned as JSON for the page to show.
-pub(super) fn json_or_inline_error(result: Result<Value, Status>) -> Response {
-    json_response(result.or_else(|status| match status.code() {
-        Code::Unauthenticated | Code::PermissionDenied => Err(status),
-        _ => Ok(json!({"error": status.message()})),
-    }))
 }
 
 /// Converts a status to an HTTP error with a plain-text reason.
@@ -184,5 +279,9 @@ pub(super) fn error_response(status: &Status) -> Response {
         }
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    (code, format!("{}\n", status.message())).into_response()
+    let stated = status.get_details_error_info().and_then(|mut it| it.metadata.remove("effect"));
+    let may_have_effect = status.metadata().contains_key(EFFECT_HEADER)
+        || stated.is_some_and(|effect| effect != Effect::None.as_str());
+    let effect = if may_have_effect { "unknown" } else { "none" };
+    (code, [(EFFECT_HEADER, effect)], format!("{}\n", status.message())).into_response()
 }

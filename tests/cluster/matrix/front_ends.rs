@@ -3,14 +3,12 @@
 use std::process::Stdio;
 
 use bytes::Bytes;
-use quorate_client::{FieldValue, TypedValue};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::readers::{Reader, create_index, index_of};
 use super::seen::{Cell, Expected, Seen};
 use super::source::{Key, Source};
-use super::states::flat_typed;
 use crate::cli::CommandOutput;
 use crate::harness::READY_TIMEOUT;
 use crate::http::{self, Reply};
@@ -226,21 +224,11 @@ fn console_row(row: &Value) -> Seen {
 }
 
 fn console_key(got: &Value) -> Seen {
-    let list =
-        |list: &Value| Vec::from_iter(list.as_array().into_iter().flatten().map(console_bytes));
-    let field = |field: &Value| {
-        let (values, counter) = (list(&field["values"]), field["counter"].as_i64());
-        (console_bytes(&field["name"]), FieldValue { values, counter, ..FieldValue::default() })
-    };
-    let (first, typed) = (console_row(&got["values"][0]), &got["typed"]);
-    let typed = match (typed["counter"].as_i64(), typed.get("set"), typed["map"].as_array()) {
-        (Some(sum), ..) => TypedValue::Counter(sum),
-        (_, Some(set), _) => TypedValue::Set(list(set)),
-        (.., Some(fields)) => TypedValue::Map(fields.iter().map(field).collect()),
-        (None, None, None) => {
-            let all = got["values"].as_array().into_iter().flatten();
-            return Seen { values: all.map(|it| console_bytes(&it["value"])).collect(), ..first };
+    match &got["values"].as_array().unwrap()[..] {
+        [only] => console_row(only),
+        all => {
+            let values = all.iter().map(|it| console_bytes(&it["value"])).collect();
+            Seen { values, full_bytes: None, ..console_row(all.last().unwrap()) }
         }
-    };
-    Seen { values: vec![flat_typed(&typed)], full_bytes: None, ..first }
+    }
 }

@@ -38,7 +38,8 @@ pub enum AccessError {
     /// The token or session is invalid, expired or revoked.
     #[error(
         "the access token is not valid: it has expired, was revoked, or belongs to another cluster; \
-         create one with `quorate token create`, or start a session with `quorate login USER`"
+         create one with `quorate token create` or `quorate login USER --print`, \
+         or start a session with `quorate login USER`"
     )]
     BadSecret,
     /// The JWT is invalid.
@@ -257,6 +258,11 @@ impl User {
     ) -> impl Iterator<Item = &'a ParsedGrant> + Clone {
         let granted = self.granted.iter();
         granted.filter(move |it| it.applies_to(keyspace) && it.permissions.contains(&permission))
+    }
+
+    /// The keys of each grant that gives the user a permission in a keyspace. They may overlap.
+    pub fn granted_keys(&self, keyspace: &str, permission: Permission) -> Vec<Keys> {
+        self.grants_in(keyspace, permission).map(|granted| granted.keys.clone()).collect()
     }
 
     /// Whether the user has a permission on all keys of all keyspaces.

@@ -60,11 +60,12 @@ const PUBLIC_PAGES: [&str; 9] = [
     "/readyz/linearizable_read",
 ];
 /// The console's static files hold no data, and its data endpoints filter by the user's permissions.
-const AUTHENTICATED_PAGES: [&str; 7] = [
+const AUTHENTICATED_PAGES: [&str; 8] = [
     "/v1/openapi.yaml",
     "/metrics",
     "/rules",
     "/dashboards",
+    "/console/data/session",
     "/console/data/cluster",
     "/console/data/keyspaces",
     "/console/data/ranges",

@@ -79,8 +79,9 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
         let (_, listed) = fetch(&guarded, "prefixes", &guarded.root).await;
         assert_eq!(listed["prefixes"], json!(["", "own-not/a b/", "own/"]));
         let limited_user = &*guarded.limited_user;
+        assert_eq!(fetch(&guarded, "prefixes", limited_user).await.1["prefixes"], json!(["own/"]));
         let (_, last) = fetch(&guarded, "steps?prefix=own", limited_user).await;
-        assert_eq!(last["changes"][0]["lines"], json!([["gone", "1"], ["new", "2"]]));
+        assert_eq!(last["changes"]["list"][0]["lines"], json!([["gone", "1"], ["new", "2"]]));
         let rollback_path = async |token: &str| {
             let (_, shown) = fetch(&guarded, "steps?prefix=own&step=1&back=1", token).await;
             format!(
@@ -92,6 +93,9 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
         let reads = role_grant("reads", "default", "", &[v1::Permission::Read]);
         guarded.role(reads).await;
         let reader = guarded.user("reader", &["reads"]).await;
+        for (token, may_write) in [(&*reader, false), (limited_user, true)] {
+            assert_eq!(fetch(&guarded, "status?prefix=own", token).await.1["may_write"], may_write);
+        }
         let seen = rollback_path(&reader).await;
         assert_eq!(fetch(&guarded, &seen, &reader).await.0, 403);
 
