@@ -7,7 +7,7 @@ use quorate_eventual::EventualError;
 use quorate_proto::internal::command;
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_raft::Group;
-use quorate_types::causal::{Dots, Intervals, KeyState, Reading, evaluate};
+use quorate_types::causal::{Dots, Intervals, KeyState, Reading, evaluate, winner};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ConflictPolicy, RangeId, Timestamp};
 
@@ -79,8 +79,7 @@ pub(crate) fn returned_state(policy: ConflictPolicy, state: &KeyState) -> Cow<'_
     };
     let chosen = match policy {
         ConflictPolicy::Siblings if is_planted(Bug::LatestSibling) => {
-            let latest = state.live().max_by_key(|(dot, value)| (value.timestamp, *dot));
-            latest.map(|(dot, _)| *dot)
+            winner(state.live()).map(|(dot, _)| *dot)
         }
         ConflictPolicy::Counter if is_planted(Bug::CounterByMaximum) => {
             let amount = |dot| match evaluate(policy, &one(dot), Timestamp(0)) {

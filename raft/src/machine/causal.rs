@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value,
+    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value, winner,
     without_tombstones,
 };
 use quorate_types::planted::{Bug, is_planted};
@@ -96,8 +96,7 @@ fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
 /// The author of the latest newly added live value. If values were only removed, the author is unknown.
 fn author_of_new_values(before: &[Dot], live: &[(Dot, Value)]) -> Author {
     let added = live.iter().filter(|(dot, _)| before.binary_search(dot).is_err());
-    let latest = added.max_by_key(|(dot, value)| (value.timestamp, *dot));
-    latest.map_or(Author::NONE, |(_, value)| value.author)
+    winner(added).map_or(Author::NONE, |(_, value)| value.author)
 }
 
 /// Reports the attempts of the values in `live` whose dots are not in the sorted list `before`.

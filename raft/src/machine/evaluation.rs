@@ -144,7 +144,11 @@ pub(super) fn holds(expect: Option<&Expect>, current: Option<&VisibleKey>) -> bo
 impl Machine {
     /// Whether a value of this version has expired for the entry that is being applied. Its time does not count for a
     /// reserved key: a transaction has read that, and commits later.
-    fn hides(&self, key: &[u8], version: &Version) -> impl Fn(Lifetime) -> bool + use<'_> {
+    pub(super) fn hides(
+        &self,
+        key: &[u8],
+        version: &Version,
+    ) -> impl Fn(Lifetime) -> bool + use<'_> {
         let written = Revision(version.revision);
         let time = self.entry_time.filter(|_| !self.is_key_reserved(key));
         move |lifetime| {
@@ -181,9 +185,12 @@ impl Machine {
             let Some(version) = store.get(&key)?.filter(|it| it.revision < revision.0) else {
                 continue;
             };
-            let mut live = self.current_values(&key, Some(version.clone()))?;
+            let hides = self.hides(&key, &version);
+            let mut live = live_values(&key, Some(version))?;
+            let stored = live.len();
+            self.drop_hidden(&mut live, hides);
             self.drop_expired(&mut live, time);
-            if live.len() == live_values(&key, Some(version))?.len() {
+            if live.len() == stored {
                 continue;
             }
             probe!("expiry: removed by an entry that named the key");
@@ -234,12 +241,21 @@ impl Machine {
         key: &[u8],
         version: Option<Version>,
     ) -> Result<Vec<(Dot, Value)>, EngineError> {
-        match (self.policy, version) {
-            (Some(policy), Some(version)) => {
-                let hides = self.hides(key, &version);
-                unexpired_values(policy, key, version, hides)
-            }
-            (_, version) => live_values(key, version),
+        let Some(version) = version else { return Ok(Vec::new()) };
+        let hides = self.hides(key, &version);
+        let mut live = live_values(key, Some(version))?;
+        self.drop_hidden(&mut live, hides);
+        Ok(live)
+    }
+
+    /// Removes the values for which [`Machine::hides`] holds, and those that expire with them.
+    pub(super) fn drop_hidden(
+        &self,
+        live: &mut Vec<(Dot, Value)>,
+        hides: impl Fn(Lifetime) -> bool,
+    ) {
+        if let Some(policy) = self.policy {
+            ExpiryRule::of(policy).remove_expired(live, hides);
         }
     }
 

@@ -136,9 +136,12 @@ impl Machine {
         version: Option<Version>,
     ) -> Result<Vec<(Dot, Value)>, EngineError> {
         let Some(version) = version else { return Ok(Vec::from_iter(self.tombstones.get(key))) };
-        let mut live = self.current_values(key, Some(version.clone()))?;
+        let hides = self.hides(key, &version);
+        let mut live = live_values(key, Some(version))?;
+        let tombstone = self.tombstone_of(&live);
+        self.drop_hidden(&mut live, hides);
         if live.is_empty() {
-            live.extend(self.tombstone_of(&live_values(key, Some(version))?));
+            live.extend(tombstone);
         }
         Ok(live)
     }

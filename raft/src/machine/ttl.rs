@@ -6,7 +6,7 @@ use quorate_proto::internal::{Touch, Write};
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{
     Actor, Amendments, Dot, Dots, KeyState, Lifetime, Value, WriteError, follow_touch, log_dot,
-    share_amendments, touch_since,
+    share_amendments, touch_since, winner,
 };
 use quorate_types::{Author, ConflictPolicy, ExpiryClock, Revision, Timestamp, probe};
 
@@ -97,8 +97,7 @@ impl Machine {
             return Ok(false);
         }
         let live = self.current_values(key, store.get(key)?)?;
-        let winner = live.iter().max_by_key(|(dot, value)| (value.timestamp, *dot));
-        Ok(winner.is_some_and(|(dot, _)| dot.actor != Actor::LOG))
+        Ok(winner(&live).is_some_and(|(dot, _)| dot.actor != Actor::LOG))
     }
 
     /// Puts a value that replaces all others. If its absolute expiry has passed by `clock`, the key is deleted instead: a

@@ -16,6 +16,7 @@ use super::batch::accept_with_author;
 use super::encoding::{DecodeError, Reader, Writer};
 use super::intervals::Intervals;
 use super::record::{LiveValues, Record, Value};
+use super::tombstone::winner;
 use super::{
     Actor, Amendments, Clock, Delta, Dot, Dots, JoinOutcome, KeyState, UnsettledKeys, accept,
     join_key,
@@ -52,7 +53,7 @@ pub struct StoredValue {
 impl StoredValue {
     /// Packs the live values as of `revision`. Returns `None` if there are none: the key is deleted.
     pub fn pack(live: &[(Dot, Value)], revision: Revision) -> Option<Self> {
-        let latest = live.iter().max_by_key(|(dot, value)| (value.timestamp, *dot))?;
+        let latest = winner(live)?;
         let plain = live.len() == 1
             && latest.0 == log_dot(revision)
             && latest.1.timestamp == Timestamp(revision.0)
@@ -106,9 +107,9 @@ impl StoredValue {
             live.push((dot, Value::decode(&mut reader)?));
         }
         reader.finish()?;
-        let latest = live.iter_mut().max_by_key(|(dot, value)| (value.timestamp, *dot));
-        let (_, latest) = latest.ok_or(DecodeError::Number("live value"))?;
-        latest.payload = self.value.clone();
+        let (latest, _) = winner(&live).ok_or(DecodeError::Number("live value"))?;
+        let position = live.partition_point(|(dot, _)| dot < latest);
+        live[position].1.payload = self.value.clone();
         Ok(live)
     }
 }
