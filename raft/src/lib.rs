@@ -21,6 +21,7 @@ pub use group::claims::{Claim, ClaimGuard, PendingTerms};
 pub use group::committed_reader::CommittedReader;
 pub use group::committed_view::CommittedView;
 pub use group::majority_writes::{ContextPoint, TailPage};
+pub use group::phase::{Permits, Phase, WeakReads};
 pub use group::quota_claims::{AllowanceState, QuotaClaim};
 pub use group::reservations::ReservationInfo;
 pub use group::space_gate::DiskFull;

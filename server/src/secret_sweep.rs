@@ -72,7 +72,7 @@ pub async fn run(gateway: WeakGateway) {
 impl Progress {
     /// Makes a pass over the range, if this node leads it and it has changed.
     async fn advance(&mut self, gateway: &Gateway, keyspace: &KeyspaceView, range: &RangeView) {
-        let group = gateway.node().group(range.id).filter(|it| it.is_leader() && !it.has_ended());
+        let group = gateway.node().group(range.id).filter(|it| it.is_active_leader());
         let Some(group) = group.filter(|_| Instant::now() >= self.next_pass) else {
             return;
         };

@@ -215,26 +215,6 @@ impl RaftCommittedState {
         };
         Ok((group, proposed.map_err(|reason| EventualError::NotCommitted { range, reason })?))
     }
-
-    /// Whether a replica may have less committed state than an earlier replica of its range on this node.
-    ///
-    /// The eventual store outlives a Raft replica if the range moves away and back, and its clock covers the
-    /// values that the earlier replica had committed. A row that was created without them would delete them.
-    fn may_trail_earlier_replica(&self, group: &Group) -> bool {
-        if group.has_applied_own_addition() {
-            return false;
-        }
-        let (catalog, node) = (self.0.catalog(), self.0.node_id());
-        let Some((_, range)) = catalog.range(group.range_id()) else {
-            return false;
-        };
-        // A moved replica of a successor becomes a primary only once it has a snapshot.
-        let has_missed_split = range.replicas.contains(&node)
-            && !range.lineage.ancestors.is_empty()
-            && group.applied().index == 0;
-        // A leaving replica may have applied its own removal.
-        !has_missed_split && !range.moves.leaving.contains(&node.0)
-    }
 }
 
 #[tonic::async_trait]
@@ -245,7 +225,7 @@ impl CommittedState for RaftCommittedState {
         key: &[u8],
     ) -> Result<Option<(KeyState, u64)>, EventualError> {
         if let Some(group) = self.0.group(range) {
-            if self.may_trail_earlier_replica(&group) {
+            if !group.phase().permits().overlay_writes {
                 return Err(EventualError::Filling(range));
             }
             let committed = group.committed(key)?;
@@ -311,7 +291,7 @@ impl CommittedState for RaftCommittedState {
     }
 
     fn context(&self, range: RangeId, key: &[u8]) -> Result<Dots, EventualError> {
-        let group = self.0.group(range).filter(|group| !self.may_trail_earlier_replica(group));
+        let group = self.0.group(range).filter(|group| group.phase().permits().overlay_writes);
         Ok(group.ok_or(EventualError::Filling(range))?.committed_context(key))
     }
 

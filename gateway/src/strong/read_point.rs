@@ -298,15 +298,7 @@ impl ReadPoints {
 
     /// Whether a replica leaves a read to the others, because it is still receiving its data.
     fn should_redirect(&self, group: &Group) -> bool {
-        group.is_filling() && !self.is_last_resort(group)
-    }
-
-    /// Whether a filling replica serves weak reads, because it cannot expect a leader to fill it.
-    fn is_last_resort(&self, group: &Group) -> bool {
-        let catalog = self.node.catalog();
-        let range = catalog.range(group.range_id());
-        range.is_some_and(|(_, range)| group.may_serve_unfilled(range))
-            && !self.reaches_majority(group)
+        !group.serves_weak_reads(|| self.reaches_majority(group))
     }
 
     /// Whether this node reaches a majority of a range's replicas, directly or through relays.

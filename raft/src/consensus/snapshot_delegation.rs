@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use openraft::errors::StreamingError;
 use openraft::raft::SnapshotResponse;
@@ -18,12 +17,8 @@ use quorate_types::{NodeId, probe};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::network::{Network, Snapshot};
+use crate::consensus::snapshot_transfer::{RESEND_PAUSE, RESPONSE_TIMEOUT};
 use crate::consensus::types::{Consensus, Vote, vote_from_wire, vote_to_wire};
-
-/// Interval at which the leader polls the delegate for progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum time for the delegate to respond, or to apply up to the required index.
-pub(crate) const DELEGATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The followers to which the leader is sending a snapshot. Two of one region would otherwise wait for each other.
 #[derive(Debug, Default)]
@@ -81,11 +76,11 @@ impl Network {
                 ((node_of(sender), generation_of(sender)), Body::SendSnapshot(request));
             match self
                 .calls
-                .call_replica(to, Class::Consensus, self.range.0, body, DELEGATE_TIMEOUT)
+                .call_replica(to, Class::Consensus, self.range.0, body, RESPONSE_TIMEOUT)
                 .await
             {
                 Ok(Body::SnapshotResponse(response)) if response.installing => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(RESEND_PAUSE).await;
                 }
                 Ok(Body::SnapshotResponse(response)) if response.installed => return response.vote,
                 Ok(_) | Err(_) => return None,

@@ -21,10 +21,10 @@ use crate::consensus::network::{Network, Snapshot};
 use crate::consensus::snapshot::{Outgoing, SnapshotError};
 use crate::consensus::types::{Consensus, Vote, membership_to_wire, vote_from_wire, vote_to_wire};
 
-/// Time to wait for a response before resending a chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before resending a chunk after a send failure or a broken connection.
-const RESEND_PAUSE: Duration = Duration::from_millis(200);
+/// Time to wait for a response before a chunk is resent, or the leader takes over from a delegate.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before a request is repeated because it has failed, or its receiver has not finished.
+pub(crate) const RESEND_PAUSE: Duration = Duration::from_millis(200);
 /// After each chunk the sender sleeps for this multiple of the chunk's duration, up to a limit. This leaves
 /// most disk and CPU time on both ends to clients, and slows the transfer as the nodes get busier.
 const THROTTLE_FACTOR: u32 = 3;
@@ -33,10 +33,6 @@ const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(15);
 const RECEIVER_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// A sender that is short of disk space releases its export after this much silence.
 const SHORT_OF_SPACE_SILENCE_MAX: Duration = Duration::from_secs(4);
-/// Interval at which the sender polls a receiver that is installing.
-const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time for the receiver to install the snapshot.
-const INSTALL_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// One attempt to send a snapshot.
 struct OutgoingTransfer<'a> {
@@ -46,7 +42,6 @@ struct OutgoingTransfer<'a> {
     vote: Vote,
     membership: wire::Membership,
     last_response_at: Instant,
-    installing_since: Option<Instant>,
 }
 
 fn unreachable(error: &dyn std::fmt::Display) -> StreamingError<Consensus> {
@@ -69,7 +64,6 @@ impl Network {
             vote,
             membership: membership_to_wire(&snapshot.meta.last_membership),
             last_response_at: Instant::now(),
-            installing_since: None,
         };
         let mut number = 0;
         loop {
@@ -84,8 +78,8 @@ impl Network {
                 return Ok(SnapshotResponse::new(vote));
             }
             if response.installing {
-                transfer.check_install_timeout()?;
-                tokio::time::sleep(INSTALL_POLL_INTERVAL).await;
+                // An installation may take any time: the export has been read, and pins nothing.
+                tokio::time::sleep(RESEND_PAUSE).await;
             } else {
                 // Do not throttle a single-chunk snapshot.
                 if number > 0 {
@@ -110,7 +104,7 @@ impl OutgoingTransfer<'_> {
         let _in_flight = budget.reserve(chunk.data.len());
         self.network.distances.throttle(self.network.target, chunk.data.len()).await;
         let body = Body::Snapshot(Box::new(chunk));
-        match self.network.transfer(Class::Bulk, body, CHUNK_TIMEOUT).await {
+        match self.network.transfer(Class::Bulk, body, RESPONSE_TIMEOUT).await {
             Ok(Body::SnapshotResponse(response)) => {
                 self.last_response_at = Instant::now();
                 Ok(Some(response))
@@ -119,7 +113,12 @@ impl OutgoingTransfer<'_> {
             Err(CallError::TimedOut | CallError::ConnectionLost | CallError::NotSent(_)) => {
                 let silence = self.last_response_at.elapsed();
                 if silence >= RECEIVER_SILENCE_MAX {
-                    return Err(self.timed_out(RECEIVER_SILENCE_MAX));
+                    return Err(StreamingError::Timeout(Timeout {
+                        action: RPCTypes::InstallSnapshot,
+                        id: 0,
+                        target: self.network.target.0,
+                        timeout: RECEIVER_SILENCE_MAX,
+                    }));
                 }
                 // Starting over costs nothing before the first response. The chunk is still resent, so that
                 // the next attempt begins when the receiver is back.
@@ -152,23 +151,6 @@ impl OutgoingTransfer<'_> {
             number,
             end: data.is_none(),
             data: data.unwrap_or_default(),
-        })
-    }
-
-    fn check_install_timeout(&mut self) -> Result<(), StreamingError<Consensus>> {
-        let since = *self.installing_since.get_or_insert_with(Instant::now);
-        if since.elapsed() >= INSTALL_TIME_MAX {
-            return Err(self.timed_out(INSTALL_TIME_MAX));
-        }
-        Ok(())
-    }
-
-    fn timed_out(&self, timeout: Duration) -> StreamingError<Consensus> {
-        StreamingError::Timeout(Timeout {
-            action: RPCTypes::InstallSnapshot,
-            id: 0,
-            target: self.network.target.0,
-            timeout,
         })
     }
 }

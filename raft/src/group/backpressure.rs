@@ -26,7 +26,7 @@ pub struct MemoryFull {
 const THROTTLE_THRESHOLD: f64 = 0.6;
 /// Writes that are due within the same interval of this length proceed together, at its start. Evenly spaced
 /// writes would each need a Raft round and a log sync, which takes CPU time and disk bandwidth from flushes.
-const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 /// A write may always wait this long. It is also the longest pause that one write imposes on the next.
 const DELAY_PERMITTED: Duration = Duration::from_millis(500);
 /// A write may wait for half of its remaining time, up to this long. A gateway resends a forwarded write after 1.5 s.

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_proto::internal as wire;
+use quorate_proto::internal::command;
 use quorate_proto::internal::envelope::Body;
-use quorate_proto::internal::{Command, command};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
@@ -107,9 +107,7 @@ impl Group {
         revision: Revision,
         deadline: Instant,
     ) -> Result<(), ReadError> {
-        let operation = Some(command::Operation::Ceiling(revision.0));
-        let command = Command { operation, ..Command::default() };
-        match self.propose(command, deadline).await {
+        match self.propose_operation(command::Operation::Ceiling(revision.0), deadline).await {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader { hint }) => Err(ReadError::NotLeader { hint }),
             Err(ProposeError::NoMajority) => Err(ReadError::NoMajority),

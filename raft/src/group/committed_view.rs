@@ -4,7 +4,6 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::generation_of;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::Revision;
@@ -78,8 +77,7 @@ impl Group {
         if generation_of(self.id) == 0 || self.is_addition_applied.load(Ordering::Relaxed) {
             return true;
         }
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let members = &metrics.committed_membership_config;
         let is_applied = members.nodes().any(|(id, _)| *id == self.id)
             && metrics.last_applied >= *members.log_id();

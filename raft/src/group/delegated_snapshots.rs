@@ -3,24 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use openraft::errors::StreamingError;
 use quorate_proto::internal as wire;
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::network::NetworkFactory;
-use crate::consensus::snapshot_delegation::DELEGATE_TIMEOUT;
+use crate::consensus::snapshot_transfer::RESEND_PAUSE;
 use crate::consensus::types::{Vote, log_id_term, vote_from_wire, vote_to_wire};
 use crate::group::Group;
 
 /// Attempts before the leader takes over, and sends across regions. The first ones fail if the receiver restarts: the
 /// export was released during its silence, and it refuses chunks until it has opened its replica.
-const SEND_ATTEMPTS_MAX: u32 = 10;
-/// Delay between two attempts.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const SEND_ATTEMPTS_MAX: u32 = 25;
 
 /// The latest delegated snapshot transfer from this follower to each other member.
 #[derive(Default)]
@@ -65,8 +61,7 @@ impl Group {
 
     async fn send_own_snapshot(&self, counts: wire::SendSnapshot) -> Option<Vote> {
         let vote = counts.vote?;
-        let applied = self
-            .wait_applied_until(|at| at.index >= counts.index, Instant::now() + DELEGATE_TIMEOUT);
+        let applied = self.wait_applied_until(|at| at.index >= counts.index, self.step_deadline());
         applied.await.ok()?;
         let factory = NetworkFactory {
             is_short_of_space: self.backlog.space.is_short_of_space.clone(),
@@ -85,7 +80,7 @@ impl Group {
                 return None;
             }
             match network.send_snapshot(vote_from_wire(&vote), snapshot).await {
-                Err(StreamingError::Unreachable(_)) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(StreamingError::Unreachable(_)) => tokio::time::sleep(RESEND_PAUSE).await,
                 sent => return Some(sent.ok()?.vote),
             }
         }

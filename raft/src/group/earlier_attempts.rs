@@ -3,19 +3,12 @@
 //! Under overload, attempts time out while their entries are in the log. Proposing each retry would add load, and make it
 //! wait for a commit of its own. Safety does not depend on this: the state machine returns the same result for a duplicate.
 
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-use openraft::async_runtime::WatchReceiver;
 use quorate_proto::internal::Command;
 use quorate_types::probe;
 use tokio::time::Instant;
 
 use crate::consensus::types::log_id;
 use crate::group::{CommittedProposal, Group, ProposeError, ReadError};
-
-/// How often a waiting retry checks that this replica can still commit.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Group {
     /// Waits until this leader has applied the entries that are in its log now, and returns the result of `command` if
@@ -31,11 +24,10 @@ impl Group {
     ) -> Result<Option<CommittedProposal>, ProposeError> {
         let started = Instant::now();
         let (term, last_index) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
+            let metrics = self.metrics();
             (metrics.current_term, metrics.last_log_index.unwrap_or(0))
         };
-        while self.is_leader() && !self.replication.is_muted.load(Ordering::Relaxed) {
+        while self.can_commit() {
             let at = self.applied();
             let recorded = self.shared.machine.lock().recorded_result(command);
             // Reads must see the write, and the leader knows which followers have an entry only for its own term.
@@ -53,14 +45,15 @@ impl Group {
             if at.index >= last_index {
                 break;
             }
-            if Instant::now() >= deadline {
-                return Err(ProposeError::Unknown);
-            }
-            let until = deadline.min(Instant::now() + LEADER_CHECK_INTERVAL);
-            if self.wait_applied_until(|now| now.index > at.index, until).await
-                == Err(ReadError::Stopped)
-            {
-                break;
+            let progress = tokio::select! {
+                biased;
+                progress = self.wait_applied_until(|now| now.index > at.index, deadline) => progress,
+                _ = self.until(|| !self.can_commit()) => break,
+            };
+            match progress {
+                Ok(_) => {}
+                Err(ReadError::Stopped) => break,
+                Err(_) => return Err(ProposeError::Unknown),
             }
         }
         Ok(None)

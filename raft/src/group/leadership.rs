@@ -15,6 +15,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, probe};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -31,6 +32,8 @@ const NO_MEMBER: u64 = u64::MAX;
 pub(crate) struct Leadership {
     transfer: Mutex<Option<Transfer>>,
     progress: Mutex<Progress>,
+    /// Notified of the changes that Raft's metrics do not show; see [`Group::until`].
+    pub(super) changed: Notify,
 }
 
 /// A leadership transfer that this replica has started.
@@ -69,8 +72,7 @@ impl Group {
     /// Whether the nodes for which `counts` is true form a quorum of the voters, in both
     /// configurations during a membership change.
     pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
+        let membership = self.server_metrics.borrow_watched().membership_config.clone();
         let mut configs = membership.membership().get_joint_config().iter();
         configs.all(|voters| {
             voters.iter().filter(|id| counts(node_of(**id))).count() * 2 > voters.len()
@@ -95,12 +97,37 @@ impl Group {
                 probe!("raft: leader without a quorum muted");
             }
             tracing::debug!(range = %self.range, is_muted, "check-quorum changed");
+            self.leadership.changed.notify_waiters();
+        }
+    }
+
+    /// Whether this replica is the leader, and check-quorum has not muted it.
+    pub(super) fn can_commit(&self) -> bool {
+        self.is_leader() && !self.replication.is_muted.load(Ordering::Relaxed)
+    }
+
+    /// Records that this replica has refused the entries of the leader of `term`, because its disk is stalled.
+    pub(crate) fn record_refusal(&self, term: u64) {
+        self.refused_term.fetch_max(term, Ordering::Relaxed);
+        self.leadership.changed.notify_waiters();
+    }
+
+    /// Returns once this replica has refused a leader after the one of `refused_term`, and has thereby lost its own
+    /// leadership. It cannot learn the results of its proposals then.
+    pub(super) async fn await_refused_successor(&self, refused_term: u64) {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let notified = self.leadership.changed.notified();
+            if self.refused_term.load(Ordering::Relaxed) > refused_term && !self.is_leader() {
+                return;
+            }
+            notified.await;
         }
     }
 
     /// Whether a quorum has acknowledged an append within the election timeout.
     fn is_acknowledged(&self) -> bool {
-        let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
+        let acknowledged = self.metrics().last_quorum_acked;
         acknowledged.is_some_and(|at| at.into_inner().0.elapsed() < self.election_timeout())
     }
 
@@ -180,8 +207,7 @@ impl Group {
     /// Updates [`Group::stalled_for`]. A leader that is unreachable or has no quorum counts as no leader.
     /// `is_catching_up`: the replica is receiving a snapshot from a leader that commits.
     pub(crate) fn check_progress(&self, leader_lacks_quorum: bool, is_catching_up: bool) {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let applied = metrics.last_applied.map(|id| id.index);
         let is_waiting = leader_lacks_quorum
             || metrics.current_leader.is_none()

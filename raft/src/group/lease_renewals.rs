@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proto::internal::{Command, LeaseRenew, command};
+use quorate_proto::internal::{LeaseRenew, command};
 use quorate_types::LeaseId;
 use quorate_types::limits::KEEP_ALIVES_MAX;
 use tokio::sync::{Notify, oneshot};
@@ -17,14 +17,13 @@ use crate::machine::ApplyOutcome;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// A batch of this many requests is worth an entry at once. A delay would only limit the rate of its clients.
 const PROMPT_BATCH_REQUESTS: usize = 16;
-/// Timeout for committing a batch.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 type RenewalResult = Result<Vec<u64>, ProposeError>;
 
 struct PendingRenewal {
     ids: Vec<LeaseId>,
     responder: oneshot::Sender<RenewalResult>,
+    deadline: Instant,
 }
 
 #[derive(Default)]
@@ -85,7 +84,7 @@ impl Group {
         let (responder, receiver) = oneshot::channel();
         let start = {
             let mut state = self.renewals.state.lock();
-            state.waiting.push(PendingRenewal { ids, responder });
+            state.waiting.push(PendingRenewal { ids, responder, deadline });
             if state.waiting.len() == PROMPT_BATCH_REQUESTS {
                 self.renewals.filled.notify_waiters();
             }
@@ -104,21 +103,25 @@ impl Group {
         loop {
             self.renewals.collect().await;
             let batch = self.renewals.take_batch();
-            if batch.is_empty() {
-                return;
-            }
+            let Some(deadline) = batch.iter().map(|renewal| renewal.deadline).max() else { return };
             let ids = batch.iter().flat_map(|renewal| renewal.ids.iter().map(|id| id.0));
-            let committed = self.commit_renewals(ids.collect()).await;
+            let committed = self.commit_renewals(ids.collect(), deadline).await;
             respond_all(batch, committed);
         }
     }
 
-    async fn commit_renewals(&self, ids: Vec<u64>) -> RenewalResult {
-        let command = Command {
-            operation: Some(command::Operation::LeaseRenew(LeaseRenew { ids })),
-            ..Command::default()
+    async fn commit_renewals(&self, ids: Vec<u64>, deadline: Instant) -> RenewalResult {
+        let renew = command::Operation::LeaseRenew(LeaseRenew { ids });
+        // The next batch must not wait for a slow one that cannot be committed any more.
+        let abandoned = async {
+            tokio::time::sleep_until(self.step_deadline()).await;
+            self.until(|| !self.can_commit()).await
         };
-        let proposed = self.propose(command, Instant::now() + COMMIT_TIMEOUT).await?;
+        let proposed = tokio::select! {
+            biased;
+            proposed = self.propose_operation(renew, deadline) => proposed?,
+            _ = abandoned => return Err(ProposeError::Unknown),
+        };
         match proposed.applied.outcome {
             ApplyOutcome::Renewed(ttls) => Ok(ttls),
             _ => Err(ProposeError::Unknown),

@@ -6,31 +6,25 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::ChangeMembers;
-use openraft::async_runtime::WatchReceiver;
 use openraft::impls::EmptyNode;
 use openraft::raft::Precondition;
 use quorate_cluster::replica_ids::node_of;
 use quorate_types::{NodeId, probe};
-use tokio::time::Instant;
 
 use crate::consensus::types::{Consensus, log_id_term};
 use crate::group::Group;
 
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of entries by which a replica may lag and still be a candidate for leadership.
 pub(crate) const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 1_000;
-/// Maximum time to wait for an unreachable new replica.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Group {
     /// Changes the voters in the background. A change in progress to a different set is abandoned.
     pub(crate) fn start_membership_change(self: &Arc<Self>, desired: BTreeSet<u64>) {
         let before = self.new_voters.lock().replace(desired);
         if before.is_some() {
-            return;
+            return self.leadership.changed.notify_waiters();
         }
         let group = self.clone();
         tokio::spawn(async move {
@@ -86,8 +80,7 @@ impl Group {
 
     /// Returns the voters, and whether the group is in joint consensus. If it is, the voters are the new set.
     pub(crate) fn next_voters(&self) -> (BTreeSet<u64>, bool) {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let sets = metrics.membership_config.membership().get_joint_config();
         (sets.last().cloned().unwrap_or_default(), sets.len() > 1)
     }
@@ -95,16 +88,14 @@ impl Group {
     /// Whether a member votes in the committed configuration. A joint one still needs the outgoing voters, so
     /// the incoming ones do not count yet.
     pub(crate) fn is_committed_voter(&self, id: u64) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let configs = metrics.committed_membership_config.get_joint_config();
         !configs.is_empty() && configs.iter().all(|voters| voters.contains(&id))
     }
 
     /// Whether exactly these voters form the committed configuration.
     pub(crate) fn has_voters(&self, desired: &BTreeSet<u64>) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let effective = &metrics.membership_config;
         let committed = &metrics.committed_membership_config;
         let voters: BTreeSet<u64> = effective.voter_ids().collect();
@@ -119,15 +110,8 @@ impl Group {
     /// Until then, a change started by an earlier leader may be committed elsewhere. openraft does not check
     /// this, so two leaders could end up with disjoint majorities.
     async fn await_own_entry(&self) -> Result<Precondition<Consensus>, String> {
-        let mut metrics = self.raft.metrics();
-        let own = metrics.wait_until(|now| {
-            let applied = now.last_applied.as_ref();
-            now.current_leader != Some(self.id)
-                || applied.is_some_and(|id| log_id_term(id) >= now.current_term)
-        });
-        // The metrics channel closes when the replica stops.
-        let _ = tokio::time::timeout(UNREACHABLE_TIMEOUT, own).await;
-        let now = metrics.borrow_watched();
+        self.until(|| !self.is_leader() || self.has_own_entry()).await;
+        let now = self.metrics();
         let applied = now.last_applied.as_ref();
         match applied.filter(|id| log_id_term(id) == now.current_term && self.is_leader()) {
             Some(id) => Ok(Precondition::CommittedLeaderId { committed_leader_id: id.leader_id }),
@@ -141,7 +125,12 @@ impl Group {
         self.wake();
         let voters: BTreeSet<u64> = self.raft.voter_ids().collect();
         let new: Vec<u64> = desired.difference(&voters).copied().collect();
+        // A learner of an abandoned change keeps its replication, which may be in the middle of a snapshot.
+        let learners: BTreeSet<u64> = self.raft.learner_ids().collect();
         for id in &new {
+            if learners.contains(id) {
+                continue;
+            }
             let added = self.raft.add_learner(*id, EmptyNode::new(), false).await;
             added.map_err(|error| error.to_string())?;
         }
@@ -165,33 +154,28 @@ impl Group {
     /// Waits until the new replicas have every entry that the log had at the time of the call.
     async fn await_catch_up(&self, new: &[u64], desired: &BTreeSet<u64>) -> Result<(), String> {
         let (_, target) = self.replication_progress(None);
-        let mut last_connected = Instant::now();
-        while new.iter().any(|id| self.replication_progress(Some(*id)).0 < target) {
-            let is_connected = |id: &u64| self.calls.transport().connected(node_of(*id));
-            if new.iter().all(is_connected) {
-                last_connected = Instant::now();
+        let is_behind = || new.iter().any(|id| self.replication_progress(Some(*id)).0 < target);
+        let is_superseded = || self.new_voters.lock().as_ref() != Some(desired);
+        let is_connected = |id: &u64| self.calls.transport().connected(node_of(*id));
+        while is_behind() {
+            let is_over = || {
+                // A quiesced leader would not replicate.
+                self.wake();
+                !is_behind() || !self.is_leader() || is_superseded()
+            };
+            match tokio::time::timeout_at(self.step_deadline(), self.until(is_over)).await {
+                Ok(false) => return Err("the replica has stopped".to_string()),
+                _ if is_superseded() => {
+                    return Err("superseded by another membership change".to_string());
+                }
+                _ if self.is_leader() && new.iter().all(is_connected) => {}
+                _ => {
+                    probe!("move: catch-up of a new replica abandoned");
+                    return Err("the new replica cannot be reached from the leader".to_string());
+                }
             }
-            if self.has_stopped() {
-                return Err("the replica has stopped".to_string());
-            }
-            if !self.is_leader() || last_connected.elapsed() >= UNREACHABLE_TIMEOUT {
-                probe!("move: catch-up of a new replica abandoned");
-                return Err("the new replica cannot be reached from the leader".to_string());
-            }
-            if self.new_voters.lock().as_ref() != Some(desired) {
-                return Err("superseded by another membership change".to_string());
-            }
-            self.wake();
-            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// Whether Raft has stopped on this replica. Its leader information is then frozen.
-    fn has_stopped(&self) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.running_state.is_err()
     }
 
     /// Whether a node's replica has a long queue of entries to apply, or may get one because it waits for
@@ -212,8 +196,7 @@ impl Group {
 
     /// Returns a replica's match index and the leader's last log index.
     pub(crate) fn replication_progress(&self, id: Option<u64>) -> (u64, u64) {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let replication = metrics.replication.as_ref();
         let matched = id.and_then(|id| replication?.get(&id)?.as_ref());
         let last = metrics.last_log_index.unwrap_or(0);

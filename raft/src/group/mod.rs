@@ -10,7 +10,7 @@ pub(crate) mod delegated_snapshots;
 mod earlier_attempts;
 pub(crate) mod expired_values;
 mod faulty_leases;
-mod filling;
+
 mod flush_ahead;
 mod lagging;
 mod leader_calls;
@@ -22,6 +22,7 @@ pub(crate) mod majority_writes;
 pub(crate) mod membership;
 mod missed_touches;
 pub(crate) mod overdue_values;
+pub(crate) mod phase;
 pub(crate) mod proposals;
 pub(crate) mod quota_claims;
 pub(crate) mod range_options;
@@ -36,6 +37,7 @@ mod revision_time;
 mod snapshot_attempts;
 pub(crate) mod space_gate;
 mod timers;
+mod waits;
 pub(crate) mod write_gate;
 
 use std::collections::BTreeSet;
@@ -47,8 +49,9 @@ use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
-use openraft::metrics::RaftServerMetrics;
+use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
+use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::node_of;
@@ -60,6 +63,7 @@ use quorate_types::{LeaseId, NodeId, RangeId, Revision, probe};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
+use tracing_mutex::parkinglot::raw::RwLockReadGuard;
 
 use crate::consensus::key_counts::KeyCounter;
 use crate::consensus::network::ReplicationState;
@@ -89,12 +93,6 @@ use crate::machine::{Applied, ApplyOutcome, ApplyRefusal};
 
 pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
 
-/// Delay before retrying a proposal that the leader rejected twice although a quorum confirmed it.
-const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// How often a slow proposal checks whether its result can still arrive.
-const DEPOSED_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval for polling whether a leadership transfer has finished.
-const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// For [`Bug::AcknowledgeBeforeMajority`]: long enough to get a rejection, too short to reach a majority.
 const FAULTY_TIMEOUT: Duration = Duration::from_micros(50);
 
@@ -202,6 +200,10 @@ pub struct Group {
     pub(crate) raft: RangeRaft,
     /// Kept here because every request reads the leader, and subscribing costs more than reading.
     pub(crate) server_metrics: WatchReceiverOf<Consensus, RaftServerMetrics<Consensus>>,
+    pub(crate) metrics: WatchReceiverOf<Consensus, RaftMetrics<Consensus>>,
+    pub(crate) catalog: watch::Receiver<Arc<CatalogView>>,
+    /// The phase when [`Group::phase`] was last called.
+    pub(crate) phase: Mutex<phase::Phase>,
     pub(crate) shared: SharedState,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
@@ -261,7 +263,7 @@ quorate_types::send_and_sync!(
     sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
     fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, refused_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
-    quota_claims, backlog, opened_at, activity, overdue_wait,
+    quota_claims, backlog, opened_at, activity, overdue_wait, metrics, catalog, phase,
 );
 
 impl std::fmt::Debug for Group {
@@ -285,10 +287,21 @@ impl Group {
         self.shared.machine.lock().validate()
     }
 
+    /// openraft's latest metrics. It cannot publish newer ones until the guard is dropped.
+    pub(crate) fn metrics(&self) -> RwLockReadGuard<'_, RaftMetrics<Consensus>> {
+        self.metrics.borrow_watched()
+    }
+
+    /// Stops Raft on this replica. Its data stays on disk.
+    pub(crate) async fn shut_down(self: Arc<Self>) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(range = %self.range, %error, "failed to shut down replica");
+        }
+    }
+
     /// The term in which this replica believes it is the leader, if any.
     pub fn leader_term(&self) -> Option<u64> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let is_leader = metrics.current_leader == Some(self.id);
         is_leader.then_some(metrics.current_term)
     }
@@ -520,27 +533,22 @@ impl Group {
         };
         let refused_term = self.refused_term.load(Ordering::Relaxed);
         let sent = self.proposals.send(bytes, batching).await;
-        let (mut receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
+        let (receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
         if is_planted(Bug::AcknowledgeBeforeLog) && self.is_leader() {
             return Ok((Applied::nothing(Revision::ZERO), None));
         }
-        let wait_deadline = self.wait_deadline(deadline);
-        let received = loop {
-            let until = wait_deadline.min(Instant::now() + DEPOSED_POLL_INTERVAL);
-            let received = tokio::time::timeout_at(until, &mut receiver).await;
-            // A replica that refuses its successor's entries cannot learn the result.
-            let is_deposed =
-                || self.refused_term.load(Ordering::Relaxed) > refused_term && !self.is_leader();
-            if received.is_ok() || until == wait_deadline || is_deposed() {
-                break received;
-            }
+        let is_hasty = is_planted(Bug::AcknowledgeBeforeMajority);
+        let deadline =
+            if is_hasty { deadline.min(Instant::now() + FAULTY_TIMEOUT) } else { deadline };
+        let received = tokio::select! {
+            biased;
+            received = tokio::time::timeout_at(deadline, receiver) => received,
+            () = self.await_refused_successor(refused_term) => return Err(ProposeError::Unknown.into()),
         };
         let result = match received {
             Ok(Ok(result)) => result,
-            Err(_) if is_planted(Bug::AcknowledgeBeforeMajority) => {
-                return Ok((Applied::nothing(Revision::ZERO), None));
-            }
-            Ok(Err(_)) | Err(_) => return Err(SubmitError::Final(ProposeError::Unknown)),
+            Err(_) if is_hasty => return Ok((Applied::nothing(Revision::ZERO), None)),
+            Ok(Err(_)) | Err(_) => return Err(ProposeError::Unknown.into()),
         };
         match result {
             Ok(response) => {
@@ -556,14 +564,6 @@ impl Group {
         }
     }
 
-    /// When to stop waiting for a result: at the deadline, unless a planted bug shortens it.
-    fn wait_deadline(&self, deadline: Instant) -> Instant {
-        if is_planted(Bug::AcknowledgeBeforeMajority) {
-            return deadline.min(Instant::now() + FAULTY_TIMEOUT);
-        }
-        deadline
-    }
-
     /// A leader that was quiesced or partitioned rejects writes until a majority has responded again. One
     /// confirmation round is normally enough, so this sleeps only after a repeated rejection.
     async fn reconfirm_leadership(
@@ -573,7 +573,7 @@ impl Group {
     ) -> Result<(), ProposeError> {
         match tokio::time::timeout_at(deadline, self.read_rounds.join_and_renew_lease()).await {
             Ok(Ok(_)) if refusals == 0 => {}
-            Ok(Ok(_)) => tokio::time::sleep(LEASE_RETRY_PAUSE).await,
+            Ok(Ok(_)) => tokio::time::sleep(read_index::RETRY_PAUSE).await,
             Ok(Err(ReadError::NotLeader { hint })) => {
                 return Err(ProposeError::NotLeader { hint });
             }
@@ -701,7 +701,7 @@ impl Group {
             self.lease_timer.lock().reset();
             return DueCommands::default();
         }
-        let term = self.raft.metrics().borrow_watched().current_term;
+        let term = self.metrics().current_term;
         let machine = self.shared.machine.lock();
         let now = self.opened_at.elapsed();
         self.lease_timer.lock().poll(now, term, machine.leases())
@@ -747,13 +747,11 @@ impl Group {
         self.start_transfer(member);
         let triggered = self.raft.trigger().transfer_leader(member).await;
         triggered.map_err(|_| ProposeError::Stopped)?;
-        while self.is_leader() {
-            if Instant::now() >= deadline {
-                return Err(ProposeError::Unknown);
-            }
-            tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
+        match tokio::time::timeout_at(deadline, self.until(|| !self.is_leader())).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(ProposeError::Stopped),
+            Err(_) => Err(ProposeError::Unknown),
         }
-        Ok(())
     }
 }
 

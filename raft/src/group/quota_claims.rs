@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::{Command, QuotaLimit, QuotaQuery, QuotaUsage, command};
+use quorate_proto::internal::{QuotaLimit, QuotaQuery, QuotaUsage, command};
 use quorate_storage::engine::EngineError;
 use quorate_types::Revision;
 use tokio::time::Instant;
@@ -254,11 +254,9 @@ impl Group {
         if let Some(options) =
             options.filter(|_| unsettled.is_some() || self.missing_options().is_some())
         {
-            let command = Command {
-                operation: Some(command::Operation::Options(*options)),
-                ..Command::default()
-            };
-            self.propose(command, deadline).await.map_err(|_| ReadError::TimedOut)?;
+            self.propose_operation(command::Operation::Options(*options), deadline)
+                .await
+                .map_err(|_| ReadError::TimedOut)?;
             let mut claims = self.quota_claims.lock();
             claims.settled = claims.settled.max(unsettled.unwrap_or(0));
         }

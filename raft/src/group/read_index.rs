@@ -43,7 +43,8 @@ use crate::group::{RangeRaft, ReadError, leader_calls};
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time before a request to a voter is resent, on a low-latency network.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// Delay before a round is repeated because the last one did not help.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// If the majority is far, rounds overlap, and this many start per round trip. Otherwise a read would take
 /// two round trips.
 const FAR_ROUNDS: u32 = 8;

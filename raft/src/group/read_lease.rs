@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
-use quorate_proto::internal::{Command, ReadLease, command};
+use quorate_proto::internal::{ReadLease, command::Operation};
 use quorate_types::{NodeId, Timestamp, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -51,10 +51,6 @@ struct HeldLease {
     until: (Instant, Timestamp),
 }
 
-fn lease_command(lease: ReadLease) -> Command {
-    Command { operation: Some(command::Operation::ReadLease(lease)), ..Command::default() }
-}
-
 impl Group {
     /// Like [`Group::read_barrier_for_key`], for a key or the whole range, but uses this leader's read lease. It
     /// is correct if clock skew is at most `bound`. Returns `None` if this replica holds no lease, or if a
@@ -94,8 +90,7 @@ impl Group {
 
     /// The nodes of all voters and learners: any of them may have to wait out the lease.
     fn member_nodes(&self) -> Vec<NodeId> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
+        let membership = self.server_metrics.borrow_watched().membership_config.clone();
         membership.nodes().map(|(id, _)| node_of(*id)).collect()
     }
 
@@ -103,7 +98,7 @@ impl Group {
     async fn run_lease_renewal(self: Arc<Self>) {
         loop {
             let (started, leader_term) =
-                (Instant::now(), self.leader_term().filter(|_| !self.has_ended()));
+                (Instant::now(), self.leader_term().filter(|_| self.phase().permits().leads));
             let (term, bound) = {
                 let mut state = self.lease.state.lock();
                 let last_read = state.last_read.filter(|(at, _)| at.elapsed() < UNUSED_MAX);
@@ -122,7 +117,8 @@ impl Group {
                 ends: until.1.saturating_add(bound).0,
                 lasts: (duration + bound).as_micros() as u64,
             };
-            let is_committed = self.propose(lease_command(proposed), until.0).await.is_ok();
+            let is_committed =
+                self.propose_operation(Operation::ReadLease(proposed), until.0).await.is_ok();
             let in_force = self.shared.machine.lock().read_lease();
             if is_committed
                 && in_force.is_some_and(|it| it.term == term && it.ends >= proposed.ends)
@@ -149,7 +145,7 @@ impl Group {
             probe!("raft: read lease released early");
             let release = ReadLease { term, ..ReadLease::default() };
             // If this fails, the next leader waits for the lease to expire.
-            let _ = self.propose(lease_command(release), deadline).await;
+            let _ = self.propose_operation(Operation::ReadLease(release), deadline).await;
         }
     }
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -183,16 +182,14 @@ impl Group {
     /// Whether this leader has committed an entry in its own term, which proves that a majority has the
     /// range.
     pub(crate) fn has_own_entry(&self) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let applied = metrics.last_applied.as_ref();
         applied.is_some_and(|id| log_id_term(id) == metrics.current_term && id.index > 0)
     }
 
     /// Whether all voters have the entry at `index`.
     pub(crate) fn all_have_index(&self, index: u64, voters: &BTreeSet<u64>) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.metrics();
         let Some(replication) = &metrics.replication else {
             return false;
         };

@@ -6,13 +6,11 @@ use std::time::Duration;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
-use tokio::time::Instant;
 
 use crate::group::Group;
 
 /// The leader reports progress after this long.
 const REPORT_AFTER: Duration = Duration::from_millis(400);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Group {
     /// The leader's part of a replacement. It is done once the new replica has caught up and votes. Until
@@ -34,22 +32,18 @@ impl Group {
         let (mut desired, _) = self.next_voters();
         desired.retain(|id| node_of(*id) != old && node_of(*id) != node_of(request.with));
         desired.insert(request.with);
-        let until = Instant::now() + REPORT_AFTER;
-        while !self.has_voters(&desired) {
+        if !self.has_voters(&desired) {
             self.start_membership_change(desired.clone());
-            if Instant::now() >= until {
-                let (matched, last_index) = self.replication_progress(Some(request.with));
-                let problem = match matched {
-                    0 => "waiting for initial data".to_string(),
-                    _ if matched < last_index => {
-                        format!("replicated {matched} of {last_index} entries")
-                    }
-                    _ => "caught up, waiting for a majority to promote it to voter".to_string(),
-                };
-                return response(false, &problem, Some(self.node));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        response(true, "", None)
+        let replaced = self.until(|| self.has_voters(&desired));
+        if tokio::time::timeout(REPORT_AFTER, replaced).await == Ok(true) {
+            return response(true, "", None);
+        }
+        let problem = match self.replication_progress(Some(request.with)) {
+            (0, _) => "waiting for initial data".to_string(),
+            (matched, last) if matched < last => format!("replicated {matched} of {last} entries"),
+            _ => "caught up, waiting for a majority to promote it to voter".to_string(),
+        };
+        response(false, &problem, Some(self.node))
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::ReplicaStatus;
@@ -13,8 +12,7 @@ use crate::group::Group;
 
 /// `flushed_bytes` is an upper bound on the growth of the range since it was opened.
 pub(crate) fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::ReplicaReport {
-    let metrics = group.raft.metrics();
-    let metrics = metrics.borrow_watched();
+    let metrics = group.metrics();
     // During a membership change, a new member counts as a learner: until the final configuration is
     // committed, the range still needs the outgoing voters.
     let configs = metrics.committed_membership_config.get_joint_config();

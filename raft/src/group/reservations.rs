@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::transaction_operation::Operation::Delete;
-use quorate_proto::internal::{Command, Decision, Expire, TransactionOperation, WriteBatch};
+use quorate_proto::internal::{Decision, Expire, TransactionOperation, WriteBatch};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, probe};
 use tokio::sync::Notify;
@@ -140,8 +140,7 @@ impl Group {
         let operations = expire.items.iter().map(|it| delete(it.key.clone())).collect();
         let deletes = Operation::Batch(WriteBatch { operations });
         let _turn = self.await_turn(Some(&deletes), None, deadline).await?;
-        let command = Command { operation: Some(Operation::Expire(expire)), ..Command::default() };
-        self.propose(command, deadline).await.map(drop)
+        self.propose_operation(Operation::Expire(expire), deadline).await.map(drop)
     }
 
     /// Makes a confirmed read of one key, or of the whole range, wait for transactions that may be committed

@@ -15,6 +15,7 @@ use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::group::backpressure::RELEASE_INTERVAL;
 use crate::group::{Group, ProposeError};
 
 /// With less headroom than this, writes are paced, so that those in flight cannot use up the reserve.
@@ -22,8 +23,6 @@ const PACED_BELOW_BYTES: u64 = 2 << 30;
 /// Paced writes take at least this many seconds to fill the headroom.
 const FILL_SECONDS_MIN: u64 = 3;
 const PACED_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// Writes may be this far ahead of the pace.
-const BURST: Duration = Duration::from_millis(50);
 /// The longest pause that one write imposes on the next.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -120,7 +119,7 @@ impl SpaceGate {
                 };
                 let now = Instant::now();
                 let paid_until = state.paid_until.entry(node).or_insert(now);
-                if headroom > 0 && *paid_until <= now + BURST {
+                if headroom > 0 && *paid_until <= now + RELEASE_INTERVAL {
                     let rate = (headroom / FILL_SECONDS_MIN).max(PACED_BYTES_PER_SECOND_MIN);
                     let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
                     *paid_until = now.max(*paid_until) + cost.min(PAUSE_MAX);

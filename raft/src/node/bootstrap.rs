@@ -17,24 +17,38 @@ use quorate_proto::internal::Disk;
 use quorate_types::{NodeId, chain};
 use tokio::time::Instant;
 
-use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
+use crate::node::catalog_updater::{UPDATE_ATTEMPT_TIMEOUT, UPDATE_RETRY_PAUSE};
 use crate::node::disks::{DiskFault, check_disk};
 use crate::node::membership::MemberEvent;
 use crate::node::{Inner, StartError};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A new node logs what it is waiting for after this delay, and periodically from then on.
+/// A starting node logs what it is waiting for after this delay, and periodically from then on.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// If some initial members are still missing after this long, a new node asks whether a cluster already
 /// exists.
 const FETCH_CATALOG_AFTER: Duration = Duration::from_secs(2);
-const FETCH_CATALOG_TIMEOUT: Duration = Duration::from_millis(500);
 /// A new node without peers listens for this long before it bootstraps. The members of a cluster that had its address dial
 /// it at least that often.
 pub(super) const FORMER_PEERS_WAIT: Duration = Duration::from_millis(1_500);
-/// Delay after a failed catalog update.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// When a starting node next logs what it is waiting for.
+pub(super) struct WaitLog(Instant);
+
+impl WaitLog {
+    pub(super) fn start() -> WaitLog {
+        WaitLog(Instant::now() + LOG_AFTER)
+    }
+
+    /// Whether to log now. If so, schedules the next time.
+    pub(super) fn take_turn(&mut self) -> bool {
+        let is_due = Instant::now() >= self.0;
+        if is_due {
+            self.0 = Instant::now() + LOG_INTERVAL;
+        }
+        is_due
+    }
+}
 
 /// How the catalog's record of a node relates to this disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,8 +142,7 @@ fn with_next_disk(
 impl Inner {
     /// Drives bootstrapping or joining until this node belongs to a cluster.
     pub(crate) async fn bootstrap_or_join(self: &Arc<Self>) {
-        let mut last_logged = Instant::now();
-        let mut pause = LOG_AFTER;
+        let (mut log, mut news) = (WaitLog::start(), self.peers.news());
         let mut before = self.catalog.current();
         // A member that is barred while it starts must not join again: the catalog still lists its disk.
         while !self.membership.has_belonged() {
@@ -141,12 +154,11 @@ impl Inner {
             }
             let is_listening =
                 self.bootstraps_alone() && self.started_at.elapsed() < FORMER_PEERS_WAIT * 2;
-            if !self.membership.is_member() && !is_listening && last_logged.elapsed() >= pause {
-                (last_logged, pause) = (Instant::now(), LOG_INTERVAL);
+            if !self.membership.is_member() && !is_listening && log.take_turn() {
                 let problem = self.problem().unwrap_or_default();
                 tracing::warn!("this node is not a cluster member yet: {problem}");
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            news.changed().await;
         }
     }
 
@@ -167,7 +179,7 @@ impl Inner {
                 let reason = "registering with the cluster";
                 self.wait_as_new(reason);
                 if !self.register().await {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
                 }
                 Ok(())
             }
@@ -216,11 +228,14 @@ impl Inner {
             self.wait_as_new(&format!("waiting for node {waiting_for}: {reason}"));
             if self.started_at.elapsed() >= FETCH_CATALOG_AFTER {
                 // An existing cluster may be looking for this node at a different address.
-                let _ = tokio::time::timeout(
-                    self.peers.scaled_timeout(FETCH_CATALOG_TIMEOUT),
-                    self.fetch_catalog(),
-                )
-                .await;
+                let is_new = |it: &wire::CatalogNode| {
+                    it.id == self.node.0 || self.new_peer_disk(NodeId(it.id)).is_some()
+                };
+                tokio::select! {
+                    biased;
+                    () = self.fetch_catalog() => {}
+                    () = self.peers.until(|| self.options.bootstrap.iter().all(is_new)) => {}
+                }
             }
             return Ok(());
         }
@@ -241,6 +256,7 @@ impl Inner {
         self.save_peer_disks();
         self.save_disk(true).await?;
         self.membership.record(MemberEvent::Admitted);
+        self.peers.announce();
         self.open_meta_if_member().await?;
         self.reconcile().await
     }
@@ -289,6 +305,7 @@ impl Inner {
     async fn become_member(self: &Arc<Self>) -> Result<(), StartError> {
         self.save_disk(true).await?;
         self.membership.record(MemberEvent::Admitted);
+        self.peers.announce();
         tracing::info!(disk = self.disks.own().added, "joined the cluster");
         self.reconcile().await
     }
@@ -302,16 +319,14 @@ impl Inner {
             return self.become_member().await;
         }
         if self.lack_of_space_to_rejoin().is_some() {
-            tokio::time::sleep(RETRY_PAUSE).await;
             return Ok(());
         }
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let nothing = || CatalogError::Refused("the disk cannot be registered yet".to_string());
         let me = &self.options.node;
         let change = |base: &wire::Catalog| with_next_disk(base, me, &own).ok_or_else(nothing);
-        if let Err(error) = self.updater.update_catalog(deadline, change).await {
+        if let Err(error) = self.updater.try_change(change).await {
             tracing::debug!(%error, "failed to register replacement disk");
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
         }
         Ok(())
     }
@@ -338,8 +353,7 @@ impl Inner {
         if view.epoch() == 0 || change(view.wire()).is_err() {
             return view.epoch() > 0;
         }
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        let registered = self.updater.update_catalog(deadline, change).await;
+        let registered = self.updater.try_change(change).await;
         if let Err(error) = &registered {
             tracing::debug!(%error, "failed to register this node");
         }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::replica_ids::node_of;
-use quorate_cluster::transport::NODE;
 use quorate_proto::internal as wire;
 use quorate_storage::engine::{EngineError, RangeTable, ScanRequest, StateHash};
 use quorate_types::{NodeId, RangeId, Revision};
@@ -31,9 +30,6 @@ const SLICE_BYTES_MAX: usize = 1 << 20;
 const SLICE_PAGES_MAX: usize = 64;
 const PAGE_ROWS: usize = 250;
 const PAGE_BYTES: usize = 128 << 10;
-/// Maximum time for a replica to catch up to the revision. If it takes longer, it is skipped.
-const CATCH_UP_MAX: Duration = Duration::from_secs(1);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Progress of one pass over a range.
 #[derive(Debug)]
@@ -102,15 +98,7 @@ impl Inner {
             passes.retain(|range, _| led.contains_key(range));
             self.alarms.retain(|subject| match subject {
                 AlarmSubject::Diverged(range) => led.contains_key(&range),
-                AlarmSubject::Clock
-                | AlarmSubject::CertificateExpired
-                | AlarmSubject::Stopped(_)
-                | AlarmSubject::DiskFull
-                | AlarmSubject::DiskStalled
-                | AlarmSubject::FlushStalled
-                | AlarmSubject::SecretKey
-                | AlarmSubject::RangeStalled
-                | AlarmSubject::TaskFailing => true,
+                _ => true,
             });
             let now = Instant::now();
             for range in led.keys() {
@@ -181,8 +169,7 @@ impl Inner {
     /// Returns `None` if the node does not respond, is lagging, or does not support the request.
     async fn request_hash(&self, node: NodeId, slice: wire::Slice) -> Option<(NodeId, Bytes)> {
         let request = wire::StatusRequest { slice: Some(slice), ..wire::StatusRequest::default() };
-        let call = self.calls.request(node, NODE, request, RESPONSE_TIMEOUT);
-        let hash = call.await.ok()?.slice_hash;
+        let hash = self.peers.request_status(node, request).await?.slice_hash;
         (!hash.is_empty()).then_some((node, hash))
     }
 
@@ -192,9 +179,9 @@ impl Inner {
             return Bytes::new();
         };
         let at = Revision(slice.revision);
-        let mut applied = group.watch_applied();
-        let caught_up = applied.wait_for(|applied| applied.revision.min(applied.closed) >= at);
-        if !matches!(tokio::time::timeout(CATCH_UP_MAX, caught_up).await, Ok(Ok(_))) {
+        let caught_up =
+            group.wait_applied_until(|it| it.revision.min(it.closed) >= at, group.step_deadline());
+        if caught_up.await.is_err() {
             return Bytes::new();
         }
         let bounds = (slice.start.clone(), slice.end.clone());

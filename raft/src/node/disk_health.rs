@@ -9,6 +9,8 @@ pub(crate) struct DiskHealth {
     is_responding: AtomicBool,
     is_stalled: AtomicBool,
     is_bypassed: AtomicBool,
+    /// Notified after each sample while this disk is full, or that of any node is slow.
+    pub(super) trouble: tokio::sync::Notify,
 }
 
 impl DiskHealth {

@@ -14,23 +14,17 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_storage::log::LogProgress;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, probe};
-use tokio::time::Instant;
 
 use crate::consensus::sync_times::SYNC_TIME_MAX;
 use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;
+use crate::node::health::ALARM_AFTER;
 use crate::node::{Inner, RaftNode};
 
 /// A disk is slow once the WAL has completed no write for this long while writes were waiting.
 const SLOW_AFTER: Duration = Duration::from_millis(700);
-/// The corresponding threshold for a stalled disk.
-const STALLED_AFTER: Duration = SYNC_TIME_MAX;
-/// Flushes have stalled once none has finished for this long while they were behind.
-const FLUSH_STALLED_AFTER: Duration = Duration::from_secs(10);
 /// A slow disk counts as healthy again after this long without a slow write.
 const RECOVERED_AFTER: Duration = Duration::from_secs(2);
-/// Maximum time for one round of leadership transfers.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Classifies a disk from samples of the WAL's progress, one per [`HEARTBEAT_INTERVAL`]. It counts samples
 /// instead of reading a clock, so a pause of the whole process is not taken for a stall.
@@ -62,11 +56,11 @@ impl Detector {
 
     /// Whether the current wait is no longer than the disk's last sync explains.
     fn is_responding(&self, last_sync_time: Duration) -> bool {
-        self.waited < (2 * last_sync_time).clamp(SLOW_AFTER, STALLED_AFTER)
+        self.waited < (2 * last_sync_time).clamp(SLOW_AFTER, SYNC_TIME_MAX)
     }
 
     fn is_stalled(&self) -> bool {
-        self.waited >= STALLED_AFTER
+        self.waited >= SYNC_TIME_MAX
     }
 }
 
@@ -87,7 +81,7 @@ impl FlushDetector {
         } else {
             Duration::ZERO
         };
-        self.waited >= FLUSH_STALLED_AFTER
+        self.waited >= ALARM_AFTER
     }
 }
 
@@ -110,7 +104,7 @@ impl Inner {
                 detector.is_responding(self.log.last_sync_time()) && !is_flush_stalled;
             self.disk_health.set_progress(is_slow || is_flush_stalled, is_responding, is_stalled);
             let text = is_flush_stalled.then(|| {
-                let (node, seconds) = (self.node, FLUSH_STALLED_AFTER.as_secs());
+                let (node, seconds) = (self.node, ALARM_AFTER.as_secs());
                 format!("the disk of node {node} is stalled: no flush has finished for {seconds} s")
             });
             self.alarms.set(AlarmSubject::FlushStalled, text);
@@ -119,11 +113,17 @@ impl Inner {
                 let text = format!(
                     "the disk of node {} is stalled: a WAL sync has taken more than {} s",
                     self.node,
-                    STALLED_AFTER.as_secs()
+                    SYNC_TIME_MAX.as_secs()
                 );
                 self.alarms.raise(AlarmSubject::DiskStalled, text);
             } else if !is_slow {
                 self.alarms.clear(AlarmSubject::DiskStalled);
+            }
+            let mut nodes = self.peers.ids().into_iter().chain([self.node]);
+            if self.throttle.space.is_disk_full(self.node)
+                || nodes.any(|node| self.peers.is_disk_slow(node))
+            {
+                self.disk_health.trouble.notify_waiters();
             }
         }
     }
@@ -131,13 +131,7 @@ impl Inner {
     /// Transfers the leadership of active ranges that slow disks hold up.
     pub(crate) async fn shed_leadership(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            let mut nodes = self.peers.ids().into_iter().chain([self.node]);
-            if !self.throttle.space.is_disk_full(self.node)
-                && !nodes.any(|node| self.peers.is_disk_slow(node))
-            {
-                continue;
-            }
+            self.disk_health.trouble.notified().await;
             let mut led = self.groups.all();
             led.retain(|group| {
                 !group.is_quiesced()
@@ -153,9 +147,9 @@ impl Inner {
             if !led.is_empty() {
                 probe!("disk: leadership shed");
             }
-            let deadline = Instant::now() + TRANSFER_TIMEOUT;
-            let transfers =
-                led.iter().map(|it| self.rebalancer.transfer_group_leadership(it, deadline));
+            let transfers = led
+                .iter()
+                .map(|it| self.rebalancer.transfer_group_leadership(it, it.step_deadline()));
             futures::future::join_all(transfers).await;
         }
     }
@@ -197,7 +191,7 @@ mod tests {
 
     #[test]
     fn flushes_stall_only_while_they_are_behind_and_make_no_progress() {
-        let samples = FLUSH_STALLED_AFTER.as_millis().div_ceil(HEARTBEAT_INTERVAL.as_millis());
+        let samples = ALARM_AFTER.as_millis().div_ceil(HEARTBEAT_INTERVAL.as_millis());
         let mut detector = FlushDetector::default();
         assert!((0..2 * samples).all(|_| !detector.sample(0, false)));
         assert!((1..samples).all(|_| !detector.sample(0, true)));

@@ -7,7 +7,6 @@
 //! preserves. See `bootstrap` for how a node bootstraps or joins a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
@@ -18,7 +17,7 @@ use quorate_proto::internal::Disk;
 use quorate_storage::log::Vote;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -29,7 +28,6 @@ use crate::node::{Inner, StartError, checksummed_file};
 /// earlier disks of this node ID, and `committed` is set once the node belongs to a cluster.
 pub(super) const DISK_GROUP: u64 = 1 << 63 | 1;
 const PEER_DISKS_FILE: &str = "disks.met";
-const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum age of the persisted peer WAL positions while no disk changes.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(5);
 /// A peer that looks like an old copy is rejected immediately, but logged only after this long. A killed
@@ -100,6 +98,8 @@ pub(crate) fn check_disk(reported: &Disk, recorded: &Disk) -> Option<DiskFault> 
 pub(crate) struct Disks {
     own: Mutex<Disk>,
     peer_disk: Mutex<PeerDisks>,
+    /// Notified when a peer has a new disk or incarnation, which is persisted at once.
+    replaced: Notify,
 }
 
 #[derive(Default)]
@@ -109,10 +109,8 @@ struct PeerDisks {
     barred: BTreeMap<NodeId, Barred>,
     /// The addresses at which this node has the fault [`DiskFault::Claimed`].
     claimed_at: BTreeSet<String>,
-    /// A peer's disk or incarnation, or `claimed_at`, differs from the persisted record.
+    /// Whether `disks` or `claimed_at` differs from the persisted record.
     has_changed: bool,
-    saved: Option<Instant>,
-    has_progress: bool,
 }
 
 /// Why a peer is barred.
@@ -172,8 +170,10 @@ impl Disks {
         let mut peer_disks = self.peer_disk.lock();
         let before = peer_disks.disks.insert(peer, disk);
         let same = |old: Disk| (old.id, old.started) == (disk.id, disk.started);
-        peer_disks.has_changed |= !before.is_some_and(same);
-        peer_disks.has_progress |= before != Some(disk);
+        peer_disks.has_changed |= before != Some(disk);
+        if !before.is_some_and(same) {
+            self.replaced.notify_one();
+        }
     }
 
     /// Returns whether the disk that a peer reports is valid, and if so records it if `should_record`.
@@ -192,16 +192,12 @@ impl Disks {
         true
     }
 
-    /// Returns the peer disk records if they are due to be persisted.
-    fn take_if_due(&self) -> Option<wire::MetDisks> {
+    /// Returns the peer disk records if they have changed since the last call.
+    fn take_if_changed(&self) -> Option<wire::MetDisks> {
         let mut peer_disks = self.peer_disk.lock();
-        let is_old = peer_disks.saved.is_none_or(|at| at.elapsed() >= PROGRESS_AGE_MAX);
-        let is_due = peer_disks.has_changed || peer_disks.has_progress && is_old;
-        if !is_due {
+        if !std::mem::take(&mut peer_disks.has_changed) {
             return None;
         }
-        (peer_disks.has_changed, peer_disks.has_progress) = (false, false);
-        peer_disks.saved = Some(Instant::now());
         let disks = peer_disks.disks.iter().map(|(node, disk)| (node.0, *disk));
         let claimed_at = peer_disks.claimed_at.iter().cloned().collect();
         Some(wire::MetDisks { disks: disks.collect(), claimed_at })
@@ -364,20 +360,16 @@ impl Inner {
     /// Periodically persists the records of peer disks.
     pub(crate) async fn persist_peer_disks_loop(self: std::sync::Arc<Self>) {
         loop {
-            tokio::time::sleep(PERSIST_INTERVAL).await;
+            // Either outcome ends the wait.
+            let _ = tokio::time::timeout(PROGRESS_AGE_MAX, self.disks.replaced.notified()).await;
             self.save_peer_disks();
         }
     }
 
     pub(crate) fn save_peer_disks(&self) {
-        if let Some(peer_disks) = self.disks.take_if_due() {
-            self.write_peer_disks(&self.options.dir.join(PEER_DISKS_FILE), &peer_disks);
-        }
-    }
-
-    fn write_peer_disks(&self, path: &Path, peer_disks: &wire::MetDisks) {
-        let written = checksummed_file::write(&*self.env.disk, path, peer_disks);
-        if let Err(error) = written {
+        let Some(peer_disks) = self.disks.take_if_changed() else { return };
+        let path = self.options.dir.join(PEER_DISKS_FILE);
+        if let Err(error) = checksummed_file::write(&*self.env.disk, &path, &peer_disks) {
             tracing::warn!(%error, "failed to persist peer disk IDs");
         }
     }

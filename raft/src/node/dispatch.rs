@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -203,8 +202,7 @@ impl Inner {
             (None, false) if is_for_specific_replica(&body) && self.disk_health.is_stalled() => {
                 // A deposed leader must still learn of its successor, or it would keep the requests of its node.
                 if let (Body::Append(append), Some(group)) = (&body, self.groups.get(range)) {
-                    let term = append.vote.map_or(0, |vote| vote.term);
-                    group.refused_term.fetch_max(term, Ordering::Relaxed);
+                    group.record_refusal(append.vote.map_or(0, |vote| vote.term));
                 }
                 self.refuse(from, range, envelope.id, "the disk is stalled");
             }
@@ -457,42 +455,32 @@ impl Inner {
     }
 
     async fn serve_request(self: &Arc<Self>, from: NodeId, range: RangeId, body: Body) -> Body {
-        match body {
-            Body::Etcd(call) => match self.forward.get() {
-                Some(handler) => Body::EtcdAnswer(Box::new(handler.etcd(range, *call).await)),
-                None => failure("the gateway has not started yet"),
-            },
-            Body::Backup(call) => match self.forward.get() {
-                Some(handler) => Body::BackupAnswer(Box::new(handler.backup(range, *call).await)),
-                None => failure("the gateway has not started yet"),
-            },
-            Body::Transaction(step) => match self.forward.get() {
-                Some(handler) => {
-                    Body::TransactionAnswer(Box::new(handler.transaction(range, *step).await))
-                }
-                None => failure("the gateway has not started yet"),
-            },
-            Body::Events(request) => match self.forward.get() {
-                Some(handler) => {
-                    Body::EventsResponse(Box::new(handler.events(range, *request).await))
-                }
-                None => failure("the gateway has not started yet"),
-            },
-            Body::Forward(forward) => match self.forward.get() {
-                Some(handler) => {
-                    Body::ForwardResponse(Box::new(handler.handle(from, *forward).await))
-                }
-                None => failure("the gateway has not started yet"),
-            },
+        match (body, self.forward.get()) {
+            (Body::Etcd(call), Some(gateway)) => {
+                Body::EtcdAnswer(Box::new(gateway.etcd(range, *call).await))
+            }
+            (Body::Backup(call), Some(gateway)) => {
+                Body::BackupAnswer(Box::new(gateway.backup(range, *call).await))
+            }
+            (Body::Transaction(step), Some(gateway)) => {
+                Body::TransactionAnswer(Box::new(gateway.transaction(range, *step).await))
+            }
+            (Body::Events(request), Some(gateway)) => {
+                Body::EventsResponse(Box::new(gateway.events(range, *request).await))
+            }
+            (Body::Forward(forward), Some(gateway)) => {
+                Body::ForwardResponse(Box::new(gateway.handle(from, *forward).await))
+            }
             // Boxed, so that these rare requests do not enlarge the task of every forwarded one.
-            Body::Relay(relay) => Box::pin(self.peers.serve_relay(range, relay)).await,
-            Body::Status(request) => {
+            (Body::Relay(relay), _) => Box::pin(self.peers.serve_relay(range, relay)).await,
+            (Body::Status(request), _) => {
                 Body::StatusResponse(Box::new(Box::pin(self.report(&request)).await))
             }
-            Body::CatalogUpdate(update) => {
+            (Body::CatalogUpdate(update), _) => {
                 Body::CatalogUpdated(Box::pin(self.updater.serve_update(update)).await)
             }
-            _ => failure("unexpected request type for a node"),
+            (_, None) => failure("the gateway has not started yet"),
+            (_, Some(_)) => failure("unexpected request type for a node"),
         }
     }
 
@@ -501,6 +489,7 @@ impl Inner {
         let state = self.peers.record_heartbeat(from, heartbeat);
         self.check_heartbeat_disks(from, heartbeat, state.is_verified);
         let before = self.peers.replace_state(from, state);
+        self.peers.announce();
         let is_new_process = before.is_none_or(|it| it.incarnation != heartbeat.started);
         if is_new_process && before.is_some() {
             self.wake_groups_with(from);

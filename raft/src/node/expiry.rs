@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use quorate_proto::internal::{Command, Expire, command::Operation};
+use quorate_proto::internal::{Expire, command::Operation};
 use quorate_types::batches::Batch;
 use quorate_types::causal::ExpiryRule;
 use quorate_types::{ExpiryClock, RangeId, Task};
@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use crate::group::expired_values::IndexSweep;
 use crate::group::{Group, ProposeError};
 use crate::node::Inner;
-use crate::node::maintenance::PROPOSAL_TIMEOUT;
 
 /// Most keys in one entry.
 const ENTRY_KEYS_MAX: usize = 1_000;
@@ -73,7 +72,7 @@ async fn remove_backlog(node: &Weak<Inner>, group: &Arc<Group>, sweep: &mut Inde
         let Some(last) = last else { return };
         let result = propose_all(group, entries).await;
         if let Some(node) = node.upgrade() {
-            let error = result.as_ref().err().filter(|_| group.is_leader() && !group.has_ended());
+            let error = result.as_ref().err().filter(|_| group.is_active_leader());
             node.record_task(Task::LogMaintenance, group.range, error.map(ToString::to_string));
         }
         // An entry keeps the values of reserved keys, and all values during a restore.
@@ -87,10 +86,9 @@ async fn remove_backlog(node: &Weak<Inner>, group: &Arc<Group>, sweep: &mut Inde
 }
 
 async fn propose_all(group: &Arc<Group>, entries: Vec<Expire>) -> Result<(), ProposeError> {
-    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+    let deadline = group.step_deadline();
     let proposals = entries.into_iter().map(|mut expire| async move {
-        let operation = Some(Operation::Expire(expire.clone()));
-        group.propose(Command { operation, ..Command::default() }, deadline).await?;
+        group.propose_operation(Operation::Expire(expire.clone()), deadline).await?;
         let machine = group.shared.machine.lock();
         expire.items.retain(|it| machine.is_key_reserved(&it.key));
         if !expire.items.is_empty() {

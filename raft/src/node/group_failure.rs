@@ -36,11 +36,7 @@ impl Inner {
         };
         let text = format!("the replica of range {range} has stopped: {contradiction}");
         self.alarms.raise(AlarmSubject::Stopped(range), text);
-        tokio::spawn(async move {
-            if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(%range, %error, "failed to shut down stopped replica");
-            }
-        });
+        tokio::spawn(group.shut_down());
     }
 
     pub(crate) fn detect_failed_groups(&self) {

@@ -1,7 +1,6 @@
 //! Serves the requests that other replicas of a Raft group send to the local one.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
 use quorate_proto::internal as wire;
@@ -16,9 +15,6 @@ use crate::consensus::state_machine::AppliedState;
 use crate::consensus::types::{log_id_from_wire, vote_from_wire};
 use crate::group::read_index::Barrier;
 use crate::group::{Group, ReadError};
-
-/// Timeout for serving a follower's request on the leader.
-const FOLLOWER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An AppendEntries request queued for its group.
 pub(super) struct QueuedAppend {
@@ -92,8 +88,8 @@ pub(super) async fn serve(group: &Arc<Group>, body: Body) -> Body {
         }
         Body::CloseAt(request) => {
             group.replication.commit_demand.raise();
-            let deadline = Instant::now() + FOLLOWER_REQUEST_TIMEOUT;
-            let raised = group.raise_ceiling(Revision(request.revision), deadline).await;
+            let raised =
+                group.raise_ceiling(Revision(request.revision), group.step_deadline()).await;
             let at = raised.map(|()| group.applied());
             let barrier = at.map(|AppliedState { term, index, .. }| Barrier::new(term, index));
             read_index_response(group, barrier)

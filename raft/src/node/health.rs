@@ -14,8 +14,8 @@ use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
-/// A range that has made no progress for this long raises an alarm.
-const RANGE_ALARM_AFTER: Duration = Duration::from_secs(10);
+/// A range, or an engine whose flushes are behind, raises an alarm after this long without progress.
+pub(super) const ALARM_AFTER: Duration = Duration::from_secs(10);
 /// Maximum number of ranges in each list of a heartbeat.
 pub(super) const REPORTED_RANGES_MAX: usize = 256;
 /// A task that has failed on every attempt for this long raises an alarm.
@@ -113,7 +113,7 @@ impl Inner {
                 !self.peers.is_disk_slow(self.node)
                     && group.is_quorum(|node| self.peers.is_healthy(node))
             };
-            group.stalled_with_quorum_for(has_quorum) >= RANGE_ALARM_AFTER
+            group.stalled_with_quorum_for(has_quorum) >= ALARM_AFTER
         });
         let stalled = stalled
             .next()

@@ -5,7 +5,6 @@
 //! split, and each new segment is written twice, because it must be filled with zeros first. The budget
 //! is small while the node is quiet or short of space.
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_storage::log::GroupLog;
 use quorate_types::memory::Budget;
@@ -124,8 +123,7 @@ impl Inner {
     ) -> u64 {
         let oldest_retained =
             log.first_within(durable, self.options.retained_bytes * LAGGING_RETENTION_FACTOR);
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         let followers = metrics.replication.iter().flatten();
         let live = followers.filter(|(id, _)| self.peers.is_alive(node_of(**id)));
         let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
@@ -136,15 +134,14 @@ impl Inner {
 
 /// The last index that the range's snapshot covers, or 0.
 fn snapshot_index(group: &Group) -> u64 {
-    group.raft.metrics().borrow_watched().snapshot.as_ref().map_or(0, |id| id.index)
+    group.metrics().snapshot.as_ref().map_or(0, |id| id.index)
 }
 
 /// Whether this replica leads a follower or learner that may need a snapshot. A transfer takes long, and the
 /// follower then needs all entries since its start.
 fn has_follower_behind_log(group: &Group, log: &GroupLog) -> bool {
     let purged = log.purged().map(|id| id.index);
-    let metrics = group.raft.metrics();
-    let metrics = metrics.borrow_watched();
+    let metrics = group.metrics();
     let mut followers = metrics.replication.iter().flatten();
     followers.any(|(_, matched)| matched.is_none_or(|id| Some(id.index) < purged))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, command};
+use quorate_proto::internal::command;
 use quorate_types::{ExpiryClock, NodeId, RangeId, Revision, Task};
 use tokio::time::Instant;
 
@@ -32,14 +32,11 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 const LEAD_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum advance of the floor that triggers garbage collection, in microseconds.
 const COLLECT_STEP_MICROSECONDS: u64 = 10_000_000;
-/// Groups with a longer round-trip time to their nearest majority do not normally quiesce.
-const QUIESCE_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
 /// On a node with more groups than this, far groups quiesce too. Their heartbeats would keep the node so busy
 /// that nearby peers look far, and no group would ever quiesce.
 const TICKING_GROUPS_MAX: usize = 128;
 /// Scans of all groups slow down by one interval for every this many groups.
 const GROUPS_PER_STRIDE: usize = 1_000;
-pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that maintenance keeps per group between rounds.
 #[derive(Debug)]
@@ -96,6 +93,7 @@ impl Inner {
                 self.peers.update_gauges(&mut gauged_peers);
             }
             heartbeats += 1;
+            self.peers.announce_own_heartbeat();
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
@@ -152,7 +150,7 @@ impl Inner {
             }
             let groups = self.groups.matching(|_, group| check_all || !group.is_quiesced());
             let catalog = self.catalog.current();
-            for group in groups.iter().filter(|group| !group.has_ended()) {
+            for group in groups.iter().filter(|group| group.phase().permits().leads) {
                 expiry.start(&self, group);
                 let found = catalog.range(group.range);
                 let is_copy = found.is_some_and(|(keyspace, _)| keyspace.copied_by().is_some());
@@ -175,8 +173,7 @@ impl Inner {
         log_size: LogSize,
     ) {
         self.wake_if_leaderless(group);
-        // An ended range only serves its log to replicas that have not reached the end.
-        if group.has_ended() {
+        if !group.phase().permits().leads {
             return;
         }
         let use_count = group.activity.load(Ordering::Relaxed);
@@ -274,11 +271,9 @@ impl Inner {
     pub(super) fn propose_in_background(&self, group: &Arc<Group>, operation: command::Operation) {
         let (group, node) = (group.clone(), self.weak.clone());
         tokio::spawn(async move {
-            let command = Command { operation: Some(operation), ..Command::default() };
-            let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            let error = group.propose(command, deadline).await.err();
+            let error = group.propose_operation(operation, group.step_deadline()).await.err();
             if let Some(node) = node.upgrade() {
-                let error = error.filter(|_| group.is_leader() && !group.has_ended());
+                let error = error.filter(|_| group.is_active_leader());
                 let error = error.map(|error| error.to_string());
                 node.record_task(Task::LogMaintenance, group.range, error);
             }
@@ -288,13 +283,12 @@ impl Inner {
     /// Reduces the cost of an idle group. The first write after quiescing needs an extra round trip to a
     /// majority, so if the majority is far, the leader sends heartbeats less often instead.
     fn quiesce_or_slow_down(&self, group: &Group, activity: &mut GroupActivity) {
-        let is_far = group.pace.majority_round_trip() > QUIESCE_ROUND_TRIP_MAX;
         if group.is_quiesced() {
             // A heartbeat that was in flight may have woken the followers again.
             if let Some(quiesce) = activity.quiesce.take() {
                 self.send_quiesce(group, quiesce);
             }
-        } else if is_far && self.groups.count() <= TICKING_GROUPS_MAX {
+        } else if group.pace.is_far() && self.groups.count() <= TICKING_GROUPS_MAX {
             group.pace.set_idle(true);
         } else if let Some(quiesce) = self.quiesce_message(group) {
             group.stop_timers(quiesce.term);

@@ -6,7 +6,6 @@
 //! as usual. A crash before that repeats the migration, and until the raise the old binary can still open the directory.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::replica_ids::{
@@ -20,14 +19,10 @@ use quorate_types::{NodeId, RangeId, boxed_future, chain};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::node::bootstrap::WaitLog;
 use crate::node::catalog::{COPY_FILE, CatalogStore, read_copy};
 use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::{Environment, Inner, RaftNode, RaftNodeOptions, StartError};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A migration logs what it waits for after this delay, and periodically from then on.
-const LOG_AFTER: Duration = Duration::from_secs(1);
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node that runs only to raise its cluster's version. It holds no replica other than that of the meta range.
 pub struct Migration {
@@ -103,7 +98,7 @@ impl Migration {
     pub async fn finish(&self) {
         let inner = &self.node.inner;
         let mut addresses = self.addresses.clone();
-        let mut log_at = Instant::now() + LOG_AFTER;
+        let (mut log, mut news) = (WaitLog::start(), inner.peers.news());
         loop {
             let view = inner.catalog.current();
             inner.peers.update_addresses(&addresses, &view);
@@ -117,12 +112,11 @@ impl Migration {
             addresses = view;
             if let Some(obstacle) = obstacle {
                 self.report(&obstacle);
-                if Instant::now() >= log_at {
-                    log_at = Instant::now() + LOG_INTERVAL;
+                if log.take_turn() {
                     tracing::warn!("{}", *self.obstacle.borrow());
                 }
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            news.changed().await;
         }
     }
 

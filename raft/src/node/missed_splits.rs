@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::EntryPayload;
-use openraft::async_runtime::WatchReceiver;
 use quorate_proto::internal::StatusRequest;
 use quorate_proto::internal::command::Operation;
 use quorate_storage::log::LogId;
@@ -146,7 +145,7 @@ impl Inner {
             return Ok(());
         };
         if let Some(index) = self.find_end_entry(&group, purged)? {
-            let committed = group.raft.metrics().borrow_watched().local_committed;
+            let committed = group.metrics().local_committed;
             if committed.is_some_and(|it| it.index >= index) {
                 self.missed_splits.record_end_entry(parent);
             }

@@ -83,6 +83,7 @@ use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
 use crate::group::overdue_values::OverdueWait;
+use crate::group::phase::Phase;
 use crate::group::proposals::Proposals;
 use crate::group::read_index::{Member, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
@@ -715,6 +716,9 @@ impl Inner {
         );
         let group = Arc::new(Group {
             server_metrics: raft.server_metrics(),
+            metrics: raft.metrics(),
+            catalog: self.catalog.subscribe(),
+            phase: Mutex::new(Phase::Opening),
             range,
             node: self.node,
             id,

@@ -49,7 +49,7 @@ impl Inner {
         if !group.is_quiesced() {
             return;
         }
-        let term = group.raft.metrics().borrow_watched().current_term;
+        let term = group.metrics().current_term;
         let has_leader = term == *group.quiesced_term.lock()
             && group.leader().is_some_and(|leader| self.peers.is_connected_to(leader));
         if !has_leader {
@@ -65,8 +65,7 @@ impl Inner {
             {
                 continue;
             }
-            let metrics = group.raft.server_metrics();
-            let membership = metrics.borrow_watched().membership_config.clone();
+            let membership = group.server_metrics.borrow_watched().membership_config.clone();
             let is_member = membership.nodes().any(|(id, _)| node_of(*id) == peer);
             if is_member && group.is_leader() || group.leader() == Some(peer) {
                 group.start_timers();
@@ -106,8 +105,7 @@ impl Inner {
         let Some(group) = self.groups.get(range) else {
             return;
         };
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         let last = quiesce.last.unwrap_or_default();
         let is_last = |id: Option<LogId>| id.is_some_and(|id| id.index == last.index);
         let is_caught_up = metrics.current_leader.map(node_of) == Some(from)
@@ -126,8 +124,7 @@ impl Inner {
         if group.is_transferring() {
             return None;
         }
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         let (last, applied) = (metrics.last_log_index?, metrics.last_applied?);
         let (matched, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
         // The match index alone may date from before the follower restarted.

@@ -7,20 +7,17 @@ use std::time::Duration;
 use quorate_cluster::catalog::{self, CatalogView, KeyspaceView};
 use quorate_cluster::version::{CLUSTER_VERSION, OLDEST_VERSION, set_initial_version};
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, command};
+use quorate_proto::internal::command;
 use quorate_types::{NodeId, RangeId, chain, probe};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::group::range_options::range_options;
-use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::lost_ranges::history_start_command;
 use crate::node::rebalance::LastChecks;
 use crate::node::{Inner, StartError};
 
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
-const OPTIONS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough to hear of a newer catalog in a heartbeat, fetch it, and save it.
 const CATALOG_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -35,6 +32,7 @@ impl Inner {
         }
         let _opening = self.opening.lock().await;
         let view = self.catalog.persist().await?;
+        self.peers.announce();
         self.match_groups_to(view.clone()).await?;
         self.reconciled.send_replace(view);
         Ok(())
@@ -131,10 +129,8 @@ impl Inner {
     }
 
     /// Stops a replica and unlists it. Its data stays on disk.
-    pub(crate) async fn close_replica(&self, group: &Group) {
-        if let Err(error) = group.raft.shutdown().await {
-            tracing::warn!(range = %group.range, %error, "failed to shut down closed replica");
-        }
+    pub(crate) async fn close_replica(&self, group: &Arc<Group>) {
+        group.clone().shut_down().await;
         // Unlist the group only now: a concurrent node shutdown stops all listed groups.
         self.groups.remove(group.range);
     }
@@ -230,7 +226,6 @@ impl Inner {
         if !missing || !is_leader || self.options.bootstrap.is_empty() {
             return;
         }
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let first = |base: &wire::Catalog| match base.epoch {
             0 => {
                 let nodes = self.options.bootstrap.clone();
@@ -247,7 +242,7 @@ impl Inner {
             }
             _ => Ok(base.clone()),
         };
-        if let Err(error) = self.updater.update_catalog(deadline, first).await {
+        if let Err(error) = self.updater.try_change(first).await {
             tracing::debug!(%error, "failed to create the initial catalog");
         }
     }
@@ -260,7 +255,7 @@ impl Inner {
             for group in groups.filter(|group| group.is_leader()) {
                 let command = history_start_command(keyspace, Some(&group.shared.machine.lock()));
                 let Some(command) = command else { continue };
-                if let Err(error) = group.propose(command, Instant::now() + OPTIONS_TIMEOUT).await {
+                if let Err(error) = group.propose(command, group.step_deadline()).await {
                     tracing::debug!(range = %group.range, %error, "failed to advance a range");
                 }
             }
@@ -280,12 +275,8 @@ impl Inner {
                 if !group.is_leader() || applied == wanted {
                     continue;
                 }
-                let operation = Some(command::Operation::Options(wanted.clone()));
-                let command = Command { operation, ..Command::default() };
-                let deadline = Instant::now() + OPTIONS_TIMEOUT;
-                if let Err(error) = group.propose(command, deadline).await {
-                    tracing::debug!(range = %range.id, %error, "failed to set range options");
-                }
+                let options = command::Operation::Options(wanted.clone());
+                group.propose_step(options, "set range options").await;
             }
         }
     }

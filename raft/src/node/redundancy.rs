@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::placement::all_ranges;
 use quorate_cluster::quorum::Quorum;
@@ -38,8 +37,7 @@ fn is_becoming_tolerant(view: &CatalogView, range: RangeId) -> bool {
 
 /// Whether a replica's own log makes it a voter. An initial member also votes before it has received the first entry.
 fn is_voter(group: &Group) -> bool {
-    let metrics = group.raft.metrics();
-    let metrics = metrics.borrow_watched();
+    let metrics = group.metrics();
     match &metrics.membership_config.get_joint_config()[..] {
         [] => generation_of(group.id) == 0,
         sets => sets.iter().all(|voters| voters.contains(&group.id)),
@@ -93,7 +91,7 @@ impl RaftNode {
             let Some(group) = inner.groups.get(range) else {
                 return Some(range);
             };
-            let committed = group.raft.metrics().borrow_watched().cluster_committed;
+            let committed = group.metrics().cluster_committed;
             let must_vote = view.replicas(range).contains(&inner.node);
             let is_complete =
                 self.is_store_filled(range) && (!must_vote || group.is_committed_voter(group.id));

@@ -66,9 +66,7 @@ impl RaftNode {
             if let Err(error) = frozen {
                 tracing::debug!(range = %group.range, %error, "failed to flush on shutdown");
             }
-            if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(range = %group.range, %error, "failed to shut down replica");
-            }
+            group.clone().shut_down().await;
         });
         futures::future::join_all(stops).await;
         self.inner.groups.remove_all();

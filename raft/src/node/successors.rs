@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, RangeView};
-use quorate_proto::internal::{End, Heir, KeySpan};
+use quorate_proto::internal::{Heir, KeySpan};
 use quorate_types::{RangeId, boxed_future, probe};
 use tokio::time::Instant;
 
@@ -19,16 +19,11 @@ use crate::node::{Inner, RaftNode, StartError};
 /// Time allowed per election in a successor range, plus two round trips and the time for the disks. The next
 /// attempt discards its votes.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
-const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
 /// How long a request waits for a successor's leader before trying other nodes. This node may be the last to
 /// open the successor.
 const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
 /// How long a message from another replica waits for a successor to open on this node.
 const MESSAGE_WAIT_MAX: Duration = Duration::from_millis(200);
-/// How long an ended range stays open so that its successors can be created.
-const SUCCESSOR_CREATION_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Polling interval while waiting for a successor.
-const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl RaftNode {
     /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
@@ -60,7 +55,12 @@ impl RaftNode {
         };
         let has_leader = || self.group(range).is_some_and(|it| it.leader().is_some());
         if !has_leader() && self.inner.expects_successor(range) {
-            poll_until(after(LEADER_WAIT_MAX), has_leader).await;
+            let elected = async {
+                let group = self.inner.groups.await_open(range).await;
+                group.until(|| group.leader().is_some()).await
+            };
+            // Either outcome ends the pause.
+            let _ = tokio::time::timeout_at(after(LEADER_WAIT_MAX), elected).await;
         } else {
             tokio::time::sleep_until(after(pause)).await;
         }
@@ -77,25 +77,22 @@ impl Inner {
 
     /// Waits briefly for a successor's replica to open.
     pub(crate) async fn await_successor(&self, range: RangeId) {
-        let until = Instant::now() + MESSAGE_WAIT_MAX;
-        poll_until(until, || self.groups.get(range).is_some()).await;
+        let _ = tokio::time::timeout(MESSAGE_WAIT_MAX, self.groups.await_open(range)).await;
     }
 
     /// Before a replica that has reached a split is closed, lets it transfer its keys to the successors if
     /// all of them are `wanted` on this node. Otherwise they would need snapshots from another node.
     pub(crate) async fn await_successors_created(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
-        let end = group.shared.machine.lock().ended().cloned();
-        let Some(End { heirs: successors, .. }) = end.filter(|end| end.joined.is_empty()) else {
-            return;
-        };
         let is_missing = |successor: &Heir| {
             wanted.contains(&RangeId(successor.range))
                 && matches!(self.engine.has_range(successor.range), Ok(false))
         };
-        poll_until(Instant::now() + SUCCESSOR_CREATION_WAIT_MAX, || {
-            !successors.iter().all(is_missing)
-        })
-        .await;
+        let end = group.shared.machine.lock().ended().cloned();
+        if end.is_some_and(|end| end.joined.is_empty() && end.heirs.iter().all(is_missing)) {
+            // The apply task creates them before it takes its next command.
+            let created = group.raft.with_state_machine(|_| Box::pin(async {}));
+            let _ = tokio::time::timeout_at(group.step_deadline(), created).await;
+        }
     }
 
     /// Returns the hook that runs once a range has ended on this node.
@@ -213,17 +210,11 @@ fn pending_successors(view: &CatalogView) -> impl Iterator<Item = (RangeId, &Ran
 /// Campaigns until the successor has a leader. It runs on the parent's leader, where clients will look first.
 /// `pause` is the time allowed per election.
 async fn campaign(successor: Arc<Group>, pause: Duration) {
-    let until = Instant::now() + CAMPAIGN_MAX;
+    let until = successor.step_deadline();
     while successor.leader().is_none() && Instant::now() < until {
         if successor.raft.trigger().elect(false).await.is_err() {
             return;
         }
         tokio::time::sleep(pause).await;
-    }
-}
-
-async fn poll_until(until: Instant, predicate: impl Fn() -> bool) {
-    while !predicate() && Instant::now() < until {
-        tokio::time::sleep_until(until.min(Instant::now() + SUCCESSOR_POLL_INTERVAL)).await;
     }
 }

@@ -45,7 +45,7 @@ struct Search {
 pub(super) struct Discovery(BTreeMap<RangeId, Search>);
 
 pub(super) fn led_group(gateway: &Gateway, range: RangeId) -> Option<Arc<Group>> {
-    gateway.node().group(range).filter(|group| group.is_leader() && !group.has_ended())
+    gateway.node().group(range).filter(|group| group.is_active_leader())
 }
 
 impl Discovery {

@@ -28,7 +28,8 @@ use crate::node::peers::Peers;
 
 /// Timeout for one catalog update attempt on a low-latency network.
 pub(crate) const UPDATE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
-const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a failed update is repeated.
+pub(crate) const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum attempts to fetch the latest catalog before rejecting a change based on an older copy.
 const FETCH_ATTEMPTS_MAX: usize = 6;
 
@@ -93,6 +94,14 @@ impl CatalogUpdater {
         change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
     ) -> Result<Arc<CatalogView>, UpdateError> {
         self.retry_update(deadline, &change).await
+    }
+
+    /// Like `update_catalog`, for background work, which has no deadline and is repeated if it fails.
+    pub(crate) async fn try_change(
+        &self,
+        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
+    ) -> Result<Arc<CatalogView>, UpdateError> {
+        self.retry_update(Instant::now() + self.attempt_timeout(), &change).await
     }
 
     /// The body of `update_catalog`. It is not generic, so that it is compiled only once.
@@ -318,15 +327,7 @@ impl CatalogUpdater {
                 _ => redirect(Some(self.node)),
             },
             Err(ProposeError::NotLeader { hint }) => redirect(hint),
-            Err(
-                ProposeError::Unknown
-                | ProposeError::NoMajority
-                | ProposeError::Stopped
-                | ProposeError::TooLarge { .. }
-                | ProposeError::Reserved
-                | ProposeError::DiskFull(_)
-                | ProposeError::Overloaded { .. },
-            ) => redirect(None),
+            Err(_) => redirect(None),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, boxed_future, probe};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 pub use self::old_copy::OldCopy;
 pub(crate) use self::state::MemberEvent;
@@ -26,7 +26,6 @@ use crate::node::{Inner, RaftNode};
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A starting node that hears only a majority serves after this long.
 const OBJECTION_TIME: Duration = Duration::from_millis(300);
-const FIRST_CONTACT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Why a process cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,12 +99,8 @@ impl Inner {
         if !self.membership.record(MemberEvent::Rejected(fault)) {
             return;
         }
-        for (range, group) in self.groups.remove_all() {
-            tokio::spawn(async move {
-                if let Err(error) = group.raft.shutdown().await {
-                    tracing::warn!(%range, %error, "failed to shut down barred replica");
-                }
-            });
+        for group in self.groups.remove_all().into_values() {
+            tokio::spawn(group.shut_down());
         }
     }
 
@@ -157,9 +152,9 @@ impl RaftNode {
                 && has_catalog
                 && (confirming >= peers || has_waited && confirming * 2 >= peers)
         };
-        while !is_confirmed() && inner.membership.refusal().is_none() && Instant::now() < deadline {
-            sleep(FIRST_CONTACT_POLL_INTERVAL).await;
-        }
+        let is_decided = || is_confirmed() || inner.membership.refusal().is_some();
+        // A node that is cut off serves too.
+        let _ = timeout_at(deadline, inner.peers.until(is_decided)).await;
     }
 
     /// Returns once this process cannot continue.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
@@ -11,8 +12,10 @@ use tokio::time::Instant;
 
 use crate::node::peers::Peers;
 
-/// Interval for polling the catalog epochs that peers report.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Whether the next news may come after `deadline`.
+fn is_last_chance(deadline: Instant) -> bool {
+    Instant::now() + HEARTBEAT_INTERVAL >= deadline
+}
 
 impl Peers {
     /// See [`crate::RaftNode::catalog_age`].
@@ -49,13 +52,12 @@ impl Peers {
             self.state(node).is_some_and(|peer| peer.catalog_epoch < epoch)
                 && self.is_connected_to(node)
         };
-        while Instant::now() + POLL_INTERVAL < deadline && self.ids().into_iter().any(is_behind) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        self.until(|| is_last_chance(deadline) || !self.ids().into_iter().any(is_behind)).await;
     }
 
     /// See [`crate::RaftNode::nodes_without_catalog`].
     pub(crate) async fn nodes_without_catalog(&self, epoch: u64, deadline: Instant) -> Vec<NodeId> {
+        let mut news = self.news();
         loop {
             let catalog = self.catalog.current();
             let mut nodes = self.ids();
@@ -65,11 +67,11 @@ impl Peers {
                     && self.state(*node).is_none_or(|peer| peer.saved_catalog_epoch < epoch)
             });
             nodes.extend((self.catalog.saved_epoch() < epoch).then_some(self.node));
-            if nodes.is_empty() || Instant::now() + POLL_INTERVAL >= deadline {
+            if nodes.is_empty() || is_last_chance(deadline) {
                 nodes.sort_unstable();
                 return nodes;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            news.changed().await;
         }
     }
 

@@ -9,6 +9,7 @@ mod processes;
 mod relay;
 mod round_trips;
 mod routes;
+mod signals;
 mod status;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use quorate_cluster::transport::{Calls, SharedTransport};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -73,6 +75,10 @@ pub(crate) struct Peers {
     non_voters: Mutex<Option<wire::NonVoters>>,
     /// The new address that each moved peer has announced, and the incarnation that did.
     announced: Mutex<BTreeMap<NodeId, (u64, String)>>,
+    /// See [`Peers::news`].
+    news: watch::Sender<()>,
+    /// See [`Peers::await_disconnection`].
+    disconnection: Notify,
 }
 
 impl Peers {
@@ -107,6 +113,8 @@ impl Peers {
             stalled_ranges: Mutex::default(),
             non_voters: Mutex::default(),
             announced: Mutex::default(),
+            news: watch::Sender::default(),
+            disconnection: Notify::new(),
             options,
         }
     }

@@ -13,9 +13,6 @@ use quorate_types::{NodeId, RangeId, boxed_future, probe};
 
 use crate::node::peers::Peers;
 
-/// Interval at which a waiting call checks that its peer is still connected.
-const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
 impl Peers {
     pub(crate) async fn call_direct(
         &self,
@@ -25,14 +22,10 @@ impl Peers {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        let call = self.calls.call(to, class, range.0, body, timeout);
-        tokio::pin!(call);
-        loop {
-            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut call).await {
-                Ok(result) => return result,
-                Err(_) if !self.is_connected_to(to) => return Err(CallError::ConnectionLost),
-                Err(_) => {}
-            }
+        tokio::select! {
+            biased;
+            result = self.calls.call(to, class, range.0, body, timeout) => result,
+            () = self.await_disconnection(to) => Err(CallError::ConnectionLost),
         }
     }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_types::NodeId;
 
@@ -63,7 +62,7 @@ impl Peers {
         let Some(vote) = group.pace.with_election(|it| it.pending_vote()) else {
             return;
         };
-        let committed = group.raft.metrics().borrow_watched().cluster_committed;
+        let committed = group.metrics().cluster_committed;
         let has_succeeded = committed.is_some_and(|id| log_id_term(&id) >= vote.term);
         let winner = Some(node_of(vote.node)).filter(|node| vote.committed && *node != self.node);
         let is_hopeless = match winner {

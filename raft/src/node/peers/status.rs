@@ -12,7 +12,7 @@ use crate::node::peers::Peers;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Status timeout for a node that is unreachable.
 const STATUS_TIMEOUT_UNREACHABLE: Duration = Duration::from_millis(500);
-/// Status timeout with hashes, which require full range scans.
+/// Status timeout with hashes, which require scans. Such a request also ends when its node is disconnected.
 const STATUS_HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The gauges that have a series for each peer.
@@ -30,16 +30,20 @@ impl Peers {
         node: NodeId,
         request: wire::StatusRequest,
     ) -> Option<wire::StatusResponse> {
-        let timeout = if request.hash {
+        let is_long = request.hash || request.slice.is_some();
+        let timeout = if is_long {
             STATUS_HASH_TIMEOUT
         } else if self.is_connected_to(node) {
-            STATUS_TIMEOUT
+            self.scaled_timeout(STATUS_TIMEOUT)
         } else {
             // Do not let an unreachable node delay the other reports.
             STATUS_TIMEOUT_UNREACHABLE
         };
-        let call = self.calls.request(node, NODE, request, timeout);
-        call.await.ok()
+        tokio::select! {
+            biased;
+            response = self.calls.request(node, NODE, request, timeout) => response.ok(),
+            () = self.await_disconnection(node), if is_long => None,
+        }
     }
 
     pub(crate) fn views(&self) -> Vec<PeerView> {

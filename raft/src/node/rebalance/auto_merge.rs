@@ -5,35 +5,23 @@
 //! Measuring a range requires a full scan, so it is done only after the range has been calm for long enough.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::with_merge;
 use quorate_proto::internal as wire;
 use quorate_types::{Mode, Splitting};
-use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::rebalance::Rebalancer;
 use crate::node::rebalance::progress::CandidateState;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Two ranges merge if their total size is at most the split threshold divided by this. Otherwise they would
 /// soon split again.
 const MERGE_SIZE_DIVISOR: u64 = 4;
 
 impl Rebalancer {
     /// Looks for adjacent local ranges that can be merged, and starts merging the first pair.
-    pub(super) fn merge_small_ranges(
-        self: &Arc<Self>,
-        view: &CatalogView,
-        last_check: &mut Instant,
-    ) {
-        if last_check.elapsed() < CHECK_INTERVAL {
-            return;
-        }
-        *last_check = Instant::now();
+    pub(super) fn merge_small_ranges(self: &Arc<Self>, view: &CatalogView) {
         if !view.splitting().is_empty() {
             return;
         }
@@ -124,8 +112,7 @@ impl Rebalancer {
             }
             tracing::info!(%range, "merging small range with its neighbour");
             let change = |base: &wire::Catalog| with_merge(base, keyspace, &at);
-            let deadline = Instant::now() + rebalancer.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            if let Err(error) = rebalancer.updater.update_catalog(deadline, change).await {
+            if let Err(error) = rebalancer.updater.try_change(change).await {
                 tracing::debug!(%range, %error, "failed to start merge of small ranges");
             }
         });

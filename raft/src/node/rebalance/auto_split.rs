@@ -19,10 +19,9 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::group::Group;
-use crate::node::catalog_updater::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
-use crate::node::rebalance::Rebalancer;
+use crate::node::catalog_updater::UpdateError;
+use crate::node::rebalance::{Rebalancer, SCAN_INTERVAL};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a measurement, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 9;
 /// Maximum pause. Ranges keep growing, so each measurement would otherwise take longer than the last.
@@ -37,7 +36,7 @@ pub(crate) struct NextMeasurement(Mutex<Option<Instant>>);
 
 impl Default for NextMeasurement {
     fn default() -> NextMeasurement {
-        NextMeasurement(Mutex::new(Some(Instant::now() + CHECK_INTERVAL)))
+        NextMeasurement(Mutex::new(Some(Instant::now() + SCAN_INTERVAL)))
     }
 }
 
@@ -48,7 +47,7 @@ impl Rebalancer {
         if next.is_none_or(|next| Instant::now() < next) {
             return;
         }
-        *next = Some(Instant::now() + CHECK_INTERVAL);
+        *next = Some(Instant::now() + SCAN_INTERVAL);
         let max = self.options.range_max_bytes;
         let size_if_due = self
             .ranges_to_split(view, CatalogView::splits_by_size)
@@ -89,7 +88,7 @@ impl Rebalancer {
             .flat_map(|keyspace| &keyspace.ranges)
             .filter(|range| !range.lineage.is_changing());
         let groups = stable.filter_map(|range| self.groups.get(range.id));
-        let is_free = |group: &Arc<Group>| !self.is_busy(group);
+        let is_free = |group: &Arc<Group>| group.phase().permits().splits && !self.is_busy(group);
         groups.filter(|group| group.is_leader() && is_free(group)).collect()
     }
 
@@ -105,8 +104,7 @@ impl Rebalancer {
         // If there is no such boundary, the catalog rejects the split with a reason.
         let at = boundary.as_deref().unwrap_or(at);
         let change = |base: &wire::Catalog| with_split(base, range, at);
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        self.updater.update_catalog(deadline, change).await.map(drop)
+        self.updater.try_change(change).await.map(drop)
     }
 
     async fn split_large(&self, group: &Group, halves: SplitPoint) {

@@ -24,8 +24,6 @@ const LEADER_DIFFERENCE_MIN: f64 = 4.0;
 const LEADER_RATIO_MIN: f64 = 1.2;
 /// Maximum transfers within the region per check.
 const TRANSFERS_MAX: usize = 4;
-/// Timeout for one leadership transfer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum transfers to other regions per check.
 const REGION_TRANSFERS_MAX: usize = 32;
 
@@ -140,8 +138,7 @@ impl Rebalancer {
                 _ => continue,
             };
             tokio::spawn(async move {
-                let deadline = Instant::now() + TRANSFER_TIMEOUT;
-                if let Err(error) = group.transfer_leadership(to, deadline).await {
+                if let Err(error) = group.transfer_leadership(to, group.step_deadline()).await {
                     tracing::debug!(range = %group.range, %to, %error, "failed to transfer leadership");
                 }
             });

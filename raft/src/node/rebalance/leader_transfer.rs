@@ -3,15 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use tokio::time::Instant;
 
 use crate::group::membership::CAUGHT_UP_LAG_ENTRIES_MAX;
 use crate::group::{Group, ProposeError};
 use crate::node::rebalance::Rebalancer;
-
-const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Rebalancer {
     pub(crate) async fn transfer_group_leadership(&self, group: &Arc<Group>, deadline: Instant) {
@@ -21,8 +18,12 @@ impl Rebalancer {
         group.wake();
         while group.is_leader() && Instant::now() < deadline {
             let Some(target) = self.pick_transfer_target(group) else {
-                tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
-                continue;
+                let may_proceed =
+                    || !group.is_leader() || self.pick_transfer_target(group).is_some();
+                match tokio::time::timeout_at(deadline, group.until(may_proceed)).await {
+                    Ok(true) => continue,
+                    Ok(false) | Err(_) => return,
+                }
             };
             let election_timeout = Duration::from_millis(self.options.election_max_ms);
             let attempt_deadline = Instant::now() + group.pace.stretched(election_timeout);
@@ -37,8 +38,7 @@ impl Rebalancer {
     /// those with a healthy disk, then those that keep up in apply, then those in this region that are nearly
     /// caught up.
     fn pick_transfer_target(&self, group: &Arc<Group>) -> Option<u64> {
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         let replication = metrics.replication.as_ref()?;
         let last = metrics.last_log_index.unwrap_or(0);
         let voters: Vec<u64> = group.raft.voter_ids().collect();

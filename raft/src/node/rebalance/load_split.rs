@@ -8,12 +8,10 @@ use bytes::Bytes;
 use quorate_cluster::catalog::CatalogView;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::rebalance::Rebalancer;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A range is split once it has been busy for this long.
 const BUSY_MIN: Duration = Duration::from_secs(10);
 /// Two ranges merge only if their total request rate is at most the split threshold divided by this.
@@ -24,15 +22,7 @@ const HOT_KEYS_MAX: usize = 64;
 impl Rebalancer {
     /// Updates the request rate of every local replica, and starts splitting the busiest range that this node
     /// leads.
-    pub(super) fn split_busy_ranges(
-        self: &Arc<Self>,
-        view: &CatalogView,
-        last_check: &mut Instant,
-    ) {
-        if last_check.elapsed() < CHECK_INTERVAL {
-            return;
-        }
-        *last_check = Instant::now();
+    pub(super) fn split_busy_ranges(self: &Arc<Self>, view: &CatalogView) {
         for group in self.groups.all() {
             group.load.update_rate(self.options.range_max_requests);
         }

@@ -11,7 +11,7 @@ use quorate_cluster::merges::{next_aligning_move, with_log_held, with_merge_abor
 use quorate_cluster::moves::with_move;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, Hold, RangeMerge, command};
+use quorate_proto::internal::{Hold, RangeMerge, command};
 use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Mode, RangeId, probe};
@@ -30,7 +30,6 @@ const ABSORB_TIMEOUT: Duration = Duration::from_secs(15);
 const DISK_STEPS: u32 = 3;
 /// Maximum time to move both ranges onto the same nodes before the merge is aborted.
 const COLOCATE_TIMEOUT: Duration = Duration::from_secs(600);
-const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Rebalancer {
     /// On the leader of either range, takes the next step of a merge whose result has no ID yet.
@@ -137,11 +136,7 @@ impl Rebalancer {
     fn propose_hold(self: &Arc<Self>, group: &Arc<Group>, number: u64, release: bool) {
         self.spawn_step(group, move |_, group| async move {
             let hold = Hold { number, lifts: release };
-            let command =
-                Command { operation: Some(command::Operation::Hold(hold)), ..Command::default() };
-            if let Err(error) = group.propose(command, Instant::now() + HOLD_TIMEOUT).await {
-                tracing::debug!(range = %group.range, %error, "failed to set or lift log hold");
-            }
+            group.propose_step(command::Operation::Hold(hold), "set or lift log hold").await;
         });
     }
 

@@ -18,6 +18,7 @@ mod voters;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_proto::internal as wire;
@@ -29,7 +30,7 @@ use crate::group::Group;
 use crate::group::backpressure::WriteThrottle;
 use crate::node::RaftNodeOptions;
 use crate::node::catalog::CatalogStore;
-use crate::node::catalog_updater::{CatalogUpdater, UPDATE_ATTEMPT_TIMEOUT};
+use crate::node::catalog_updater::CatalogUpdater;
 use crate::node::groups::Groups;
 use crate::node::handlers::EventualHandler;
 use crate::node::peers::Peers;
@@ -40,17 +41,18 @@ use crate::node::rebalance::progress::{Progress, ProgressTable};
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::rebalance::range_sizes::SizeRequests;
 
+/// Interval between scans of all local ranges for changes that are due.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A catalog change that completes a step.
 type CatalogChange =
     Box<dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync>;
 
 /// When each periodic scan of all ranges last ran. These scans are slow if there are many ranges.
 pub(crate) struct LastChecks {
-    voters: Instant,
+    scan: Instant,
     leaders: LeaderCheck,
     moves: Instant,
-    merges: Instant,
-    load: Instant,
     surveys: Surveys,
     downtimes: Downtimes,
 }
@@ -59,11 +61,9 @@ impl Default for LastChecks {
     fn default() -> LastChecks {
         let now = Instant::now();
         LastChecks {
-            voters: now,
+            scan: now,
             leaders: LeaderCheck::new(now),
             moves: now,
-            merges: now,
-            load: now,
             surveys: Surveys::default(),
             downtimes: Downtimes::default(),
         }
@@ -128,13 +128,17 @@ impl Rebalancer {
         last_checks: &mut LastChecks,
     ) {
         self.progress.prune();
-        self.reconcile_voters(view, &mut last_checks.voters);
+        let is_scan = last_checks.scan.elapsed() >= SCAN_INTERVAL;
+        self.reconcile_voters(view, is_scan);
         self.advance_splits(view);
         self.store_changes();
         self.split_large_ranges(view);
-        self.split_busy_ranges(view, &mut last_checks.load);
+        if is_scan {
+            last_checks.scan = Instant::now();
+            self.split_busy_ranges(view);
+            self.merge_small_ranges(view);
+        }
         self.measure_requested_sizes();
-        self.merge_small_ranges(view, &mut last_checks.merges);
         self.balance_leaders(view, &mut last_checks.leaders);
         self.finish_handoffs(view).await;
         self.track_nodes(view, &mut last_checks.downtimes).await;
@@ -182,8 +186,7 @@ impl Rebalancer {
                 }
                 next.map(|next| wire::Catalog { epoch: base.epoch + 1, ..next })
             };
-            let deadline = Instant::now() + rebalancer.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            if let Err(error) = rebalancer.updater.update_catalog(deadline, apply).await {
+            if let Err(error) = rebalancer.updater.try_change(apply).await {
                 tracing::debug!(%error, "failed to update the catalog");
             }
             changes.iter().for_each(|(it, _)| it.is_busy.store(false, Ordering::Relaxed));

@@ -23,15 +23,12 @@ use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::rebalance::Rebalancer;
 use crate::node::rebalance::dead_nodes::Downtimes;
 use crate::node::rebalance::range_costs::Surveys;
 
 /// A move is aborted if the target node is unreachable, or its disk is full, for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a departing leader's leadership transfer. It is retried later.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between rebalancing checks while no range is moving.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,8 +54,7 @@ impl Rebalancer {
         if from == self.node && voters.len() > 1 {
             // Transfer leadership first. Removing the leader would make clients wait for an election.
             return self.spawn_step(group, |rebalancer, group| async move {
-                let deadline = Instant::now() + TRANSFER_TIMEOUT;
-                rebalancer.transfer_group_leadership(&group, deadline).await;
+                rebalancer.transfer_group_leadership(&group, group.step_deadline()).await;
             });
         }
         if current.term != term {
@@ -147,8 +143,7 @@ impl Rebalancer {
         };
         let finished = Vec::from_iter(finished);
         let change = |base: &wire::Catalog| apply_batch(base, &finished, finish);
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        if let Err(error) = self.updater.update_catalog(deadline, change).await {
+        if let Err(error) = self.updater.try_change(change).await {
             tracing::debug!(%error, "failed to record completed handoffs in the catalog");
         }
     }
@@ -166,8 +161,7 @@ impl Rebalancer {
             }
             next.clone()
         };
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        let updated = self.updater.update_catalog(deadline, change).await;
+        let updated = self.updater.try_change(change).await;
         updated.inspect_err(|error| tracing::debug!(%error, "failed to update the catalog")).is_ok()
     }
 

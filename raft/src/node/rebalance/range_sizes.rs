@@ -21,25 +21,20 @@ use crate::node::rebalance::Rebalancer;
 
 /// Measuring stops if sizes have not been requested for this long.
 const REQUEST_AGE_MAX: Duration = Duration::from_secs(15);
-/// Measuring pauses after this much work.
-const WORK_MAX: Duration = Duration::from_millis(200);
-/// Length of that pause, as a multiple of the time worked.
+/// The pause after a measurement, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 4;
 
-/// When sizes were last requested, and when measuring may resume.
+/// When sizes were last requested, and whether a task is measuring.
 #[derive(Debug, Default)]
 pub(crate) struct SizeRequests {
     last: Mutex<Option<Instant>>,
-    paused_until: Mutex<Option<Instant>>,
+
     is_busy: AtomicBool,
 }
 
 impl SizeRequests {
-    fn is_due(&self, now: Instant) -> bool {
-        let is_wanted =
-            self.last.lock().is_some_and(|last| now.duration_since(last) < REQUEST_AGE_MAX);
-        let is_paused = self.paused_until.lock().is_some_and(|until| now < until);
-        is_wanted && !is_paused && !self.is_busy.load(Ordering::Relaxed)
+    fn are_wanted(&self) -> bool {
+        self.last.lock().is_some_and(|last| last.elapsed() < REQUEST_AGE_MAX)
     }
 }
 
@@ -74,10 +69,10 @@ impl Rebalancer {
         Some(SplitPoint { bytes, middle })
     }
 
-    /// If sizes were requested, measures some of the ranges that this node leads whose size is unknown or has
+    /// If sizes were requested, measures the ranges that this node leads whose size is unknown or has
     /// changed.
     pub(super) fn measure_requested_sizes(self: &Arc<Self>) {
-        if !self.size_requests.is_due(Instant::now()) {
+        if !self.size_requests.are_wanted() || self.size_requests.is_busy.load(Ordering::Relaxed) {
             return;
         }
         let is_due = |group: &Arc<Group>| {
@@ -90,15 +85,13 @@ impl Rebalancer {
         self.size_requests.is_busy.store(true, Ordering::Relaxed);
         let rebalancer = self.clone();
         tokio::spawn(async move {
-            let started = Instant::now();
             for group in due {
-                rebalancer.measure_range(&group).await;
-                if started.elapsed() >= WORK_MAX {
-                    break;
+                if rebalancer.size_requests.are_wanted() && group.is_leader() {
+                    let started = Instant::now();
+                    rebalancer.measure_range(&group).await;
+                    tokio::time::sleep(started.elapsed() * PAUSE_FACTOR).await;
                 }
             }
-            let pause = started.elapsed() * PAUSE_FACTOR;
-            *rebalancer.size_requests.paused_until.lock() = Some(Instant::now() + pause);
             rebalancer.size_requests.is_busy.store(false, Ordering::Relaxed);
         });
     }

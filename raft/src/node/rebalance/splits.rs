@@ -4,20 +4,16 @@
 //! The current leader takes each step. A new leader recovers the progress from the catalog and the log.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::splits::with_successor_started;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, End, command};
+use quorate_proto::internal::{End, command};
 use quorate_types::NodeId;
-use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::rebalance::Rebalancer;
-
-const END_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Rebalancer {
     /// Takes the next step for ranges that this node leads and that are about to end or have just started.
@@ -91,16 +87,8 @@ impl Rebalancer {
             let nodes = voters.iter().copied().map(node_of);
             let followers = nodes.filter(|node| *node != rebalancer.node);
             let followers: Vec<_> = followers.collect();
-            group
-                .await_flushed(&followers, |node| rebalancer.peers.is_alive(node))
-                .await;
-            let command = Command {
-                operation: Some(command::Operation::End(end)),
-                ..Command::default()
-            };
-            if let Err(error) = group.propose(command, Instant::now() + END_TIMEOUT).await {
-                tracing::debug!(range = %group.range, %error, "failed to propose the end of the range");
-            }
+            group.await_flushed(&followers, |node| rebalancer.peers.is_alive(node)).await;
+            group.propose_step(command::Operation::End(end), "end the range").await;
         });
     }
 }

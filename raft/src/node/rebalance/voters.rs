@@ -3,27 +3,21 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::replica_ids::{node_of, with_disk_count};
-use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::rebalance::Rebalancer;
 
-/// Interval between checks of all ranges.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 impl Rebalancer {
     /// Starts the membership changes needed in ranges that this node leads. Moving ranges are checked on
-    /// every call, the others periodically.
-    pub(super) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
+    /// every call, the others if `is_scan`.
+    pub(super) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, is_scan: bool) {
         let moving = view.moving().iter().filter_map(|range| self.groups.get(*range));
         let mut groups: Vec<Arc<Group>> = moving.collect();
         groups.iter().for_each(|group| group.wake_for_change());
-        if last_check.elapsed() >= CHECK_INTERVAL {
-            *last_check = Instant::now();
+        if is_scan {
             groups = self.groups.all();
         }
         for group in groups.iter().filter(|g| g.is_leader()) {
