@@ -53,6 +53,7 @@ mod settings;
 mod shrink;
 mod situations;
 mod story;
+mod story_changes;
 mod story_commands;
 mod summary;
 mod topology;

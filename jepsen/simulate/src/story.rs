@@ -47,6 +47,10 @@ pub const STORIES: &[Story] = stories![
     "write-routes",
     "fence-during-partition",
     "power-cut-of-all",
+    "split",
+    "merge",
+    "move",
+    "rebuild",
 ];
 
 impl Story {

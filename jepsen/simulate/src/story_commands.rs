@@ -17,6 +17,7 @@ use crate::node::{Process, node_id};
 use crate::plan::{Family, Options, Plan};
 use crate::request::format_level;
 use crate::settings::{SETTINGS, Setting, Settings};
+use crate::story_changes::change;
 use crate::trace::Trace;
 use crate::workload::Workload;
 use crate::world::{SharedWorld, World};
@@ -28,7 +29,7 @@ const AWAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of log bytes shown.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 const COMMANDS: &str = "cluster, put, get, delete, fill, cut, heal, lose, kill, power-cut, start, \
-                        lead, elapse, await, nodes, holds, log, trace";
+                        lead, split, merge, move, rebuild, elapse, await, nodes, holds, log, trace";
 
 type Lines = Result<Vec<String>, String>;
 
@@ -161,6 +162,7 @@ impl StoryCluster {
             "cut" | "heal" | "lose" => self.links(name, rest),
             "kill" | "power-cut" | "start" => self.processes(name, rest).await,
             "lead" => self.lead(rest).await,
+            "split" | "merge" | "move" | "rebuild" => change(&*self.world()?, name, rest).await,
             "elapse" => {
                 let time = parse_duration(rest).map_err(|error| chain(&error))?;
                 tokio::time::sleep(time).await;

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use quorate_simulate::{STORIES, play};
 
 fn path(name: &str) -> PathBuf {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("stories");
-    dir.join(format!("{name}.txt"))
+    let package =
+        std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or(env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&package).join(format!("stories/{name}.txt"))
 }
 
 /// The first line in which two texts differ.
