@@ -293,6 +293,11 @@ impl GlobalArgs {
         Ok(text.map(AccessToken).or_else(|| self.session.clone()))
     }
 
+    /// Replaces the endpoints, for commands that name a cluster in a flag of their own.
+    pub(super) fn with_endpoints(self, endpoints: &[String]) -> GlobalArgs {
+        GlobalArgs { endpoints: endpoints.to_vec(), ..self }
+    }
+
     /// Resets the keyspace, for commands that define their own `--keyspace`.
     pub(super) fn without_keyspace(self) -> GlobalArgs {
         GlobalArgs { keyspace: ClientOptions::default().keyspace, ..self }
@@ -313,7 +318,7 @@ impl GlobalArgs {
     }
 }
 
-fn parse_endpoint(text: &str) -> Result<String, String> {
+pub(super) fn parse_endpoint(text: &str) -> Result<String, String> {
     let address = text.strip_prefix("https://");
     let address = address.or_else(|| text.strip_prefix("http://"));
     let address: HostPort = address.unwrap_or(text).parse()?;

@@ -375,7 +375,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         }
         Command::Storage(command) => storage::run(command, global.output()),
         Command::Audit(command) => audit::run(command, global.output()),
-        Command::Jepsen(command) => jepsen::run(command, global.output()).await,
+        Command::Jepsen(command) => jepsen::run(command, global).await,
         Command::Simulate(args) => simulate::run(&args, global.output()).await,
         Command::Completions(args) => completions::run(&args, global.output()),
         Command::Version => version::run(global.output()),

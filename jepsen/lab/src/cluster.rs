@@ -60,6 +60,14 @@ impl std::fmt::Display for PlannedMove {
     }
 }
 
+/// Where a node is, and how much it holds.
+#[derive(Clone, Debug)]
+pub(crate) struct NodePlacement {
+    /// As in `--locality`.
+    pub(crate) locality: String,
+    pub(crate) weight: usize,
+}
+
 /// The nodes of a run.
 pub(crate) struct Cluster {
     hosts: Arc<dyn Hosts>,
@@ -84,8 +92,8 @@ pub(crate) struct Cluster {
     data: PathBuf,
     /// Whether nodes run with disk fault injection.
     fault_disks: bool,
-    /// Whether nodes are assigned to regions.
-    has_regions: bool,
+    /// The placement of each node; empty if they have no zones or regions.
+    placements: Vec<NodePlacement>,
     /// Whether inter-region latency is enabled. It is independent of other link faults and of healing.
     has_wan_latency: AtomicBool,
     /// The links that each nemesis blocks.
@@ -100,6 +108,10 @@ pub(crate) struct Cluster {
 struct Members {
     ids: BTreeSet<usize>,
     next_spare: usize,
+}
+
+fn in_regions(nodes: usize) -> Vec<NodePlacement> {
+    (1..=nodes).map(|node| NodePlacement { locality: locality(node), weight: 1 }).collect()
 }
 
 impl Cluster {
@@ -135,7 +147,7 @@ impl Cluster {
             foreign: options.foreign.clone(),
             node_arguments: options.node_arguments.clone(),
             fault_disks: options.nemeses.iter().any(|nemesis| nemesis.needs_disk_faults()),
-            has_regions: options.regions,
+            placements: if options.regions { in_regions(host_count) } else { Vec::new() },
             has_wan_latency: options.regions.into(),
             versions: Versions::single(&options.program)
                 .with_old_program(options.old_program.clone(), host_count),
@@ -148,11 +160,12 @@ impl Cluster {
     pub(crate) async fn start_on(
         hosts: HostsKind,
         nodes: usize,
+        placements: Vec<NodePlacement>,
         dir: &Path,
         program: &Path,
     ) -> Result<Self, LabError> {
         let hosts = hosts.open(nodes, PeerPort::Shared).await?;
-        Self::new(hosts, nodes, dir, program).start_or_close().await
+        Self { placements, ..Self::new(hosts, nodes, dir, program) }.start_or_close().await
     }
 
     /// Like [`Cluster::start_on`] with proxies, but the nodes also serve etcd's clients.
@@ -183,9 +196,7 @@ impl Cluster {
         dir: &Path,
         program: &Path,
     ) -> Result<Self, LabError> {
-        let hosts = HostsKind::Proxy.open(nodes, PeerPort::Shared).await?;
-        let cluster = Self { has_regions: true, ..Self::new(hosts, nodes, dir, program) };
-        cluster.start_or_close().await
+        Self::start_on(HostsKind::Proxy, nodes, in_regions(nodes), dir, program).await
     }
 
     fn new(hosts: Arc<dyn Hosts>, nodes: usize, dir: &Path, program: &Path) -> Self {
@@ -206,7 +217,7 @@ impl Cluster {
             dir: dir.to_owned(),
             data: dir.join("data"),
             fault_disks: false,
-            has_regions: false,
+            placements: Vec::new(),
             has_wan_latency: AtomicBool::new(false),
             blocked_links: Mutex::default(),
             link_faults: Mutex::default(),
@@ -413,8 +424,9 @@ impl Cluster {
             None => command.arg("--insecure"),
         };
         command.args(&self.node_arguments);
-        let locality = |node| self.has_regions.then(|| locality(node));
-        command.args(locality(id).map(|locality_arg| format!("--locality={locality_arg}")));
+        if let Some(NodePlacement { locality, weight }) = self.placements.get(id - 1) {
+            command.args([format!("--locality={locality}"), format!("--weight={weight}")]);
+        }
         command.arg(format!("--clock-offset-file={}", self.clock_file(id).display()));
         if self.fault_disks {
             let fault_files = self.disk(id);
@@ -426,8 +438,9 @@ impl Cluster {
             if is_initial_member { (1..=self.initial_members).collect() } else { self.ids() };
         command.args((!is_initial_member).then_some("--join"));
         for peer in peers.into_iter().filter(|peer| *peer != id) {
-            let locality_arg =
-                locality(peer).map_or(String::new(), |locality_arg| format!(",{locality_arg}"));
+            let placement = self.placements.get(peer - 1);
+            let locality_arg = placement
+                .map_or(String::new(), |it| format!(",{},weight={}", it.locality, it.weight));
             command.arg(format!("--peer={peer}={}{locality_arg}", self.hosts.listen(peer)));
         }
         for peer in (1..=self.nodes.len()).filter(|peer| *peer != id) {

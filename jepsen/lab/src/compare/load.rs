@@ -20,8 +20,8 @@ use super::sides::Sides;
 use super::target::{Call, Target};
 use crate::error::LabError;
 
-/// The number of private keys of each write stream.
-const OWN_KEYS: usize = 2;
+/// The minimum number of private keys of each write stream. It has one in every range.
+const OWN_KEYS_MIN: usize = 2;
 /// The percentage of writes that go to a key shared with the other side.
 const SHARED_PERCENT: usize = 25;
 /// How long a shared key is used before it is replaced by a new one.
@@ -33,6 +33,7 @@ const IN_FLIGHT_MAX: usize = 256;
 pub(crate) struct Load {
     pub(crate) target: Arc<dyn Target>,
     pub(crate) sides: Sides,
+    ranges: u16,
     /// The end of the warm-up, when measurement starts.
     epoch: Instant,
     values: AtomicI64,
@@ -48,16 +49,17 @@ struct SampleLog {
 
 impl SampleLog {
     /// Records a call as one JSON line.
-    fn write(&mut self, sample: Sample) {
+    fn write(&mut self, sample: Sample, key: &str) {
         let line = json!({
             "probe": sample.probe,
             "side": sample.side.name(),
             "node": sample.node,
-            "key": sample.key.to_string(),
+            "key": key,
             "begin_us": sample.begin.0,
             "end_us": sample.end.0,
             "came_to": sample.outcome.name(),
             "rung": sample.outcome.rung(),
+            "fallback": sample.has_fallback,
             "written": sample.written,
             "read": sample.read,
             "problem": sample.problem,
@@ -74,12 +76,14 @@ impl Load {
     pub(crate) fn new(
         target: Arc<dyn Target>,
         sides: Sides,
+        ranges: u16,
         warm_up: Duration,
         path: &Path,
     ) -> Result<Self, LabError> {
         Ok(Self {
             target,
             sides,
+            ranges,
             epoch: Instant::now() + warm_up,
             values: AtomicI64::new(0),
             log: Mutex::new(SampleLog {
@@ -116,7 +120,7 @@ impl Load {
         let end = self.now();
         let sample = result.into_sample(&call, side, key, Span { begin, end });
         let log = self.log.lock();
-        log.expect("lock is not poisoned").write(sample);
+        log.expect("lock is not poisoned").write(sample, &call.key);
     }
 }
 
@@ -130,6 +134,8 @@ struct Stream {
     read_probes: Vec<usize>,
     /// The number of calls so far.
     turn: usize,
+    /// The number of those calls that used a private key.
+    own_turn: usize,
 }
 
 /// Starts all streams. They stop when `stopped` becomes true.
@@ -156,6 +162,7 @@ pub(crate) fn start(
                 random: Random::new(seed, 1 + number),
                 read_probes: read_probes.clone(),
                 turn: 0,
+                own_turn: 0,
             };
             running.spawn(stream.run(interval, stopped.clone()));
         }
@@ -193,23 +200,38 @@ impl Stream {
         // Rotate so that every node gets every kind of key.
         let node = nodes[(turn + turn / kinds) % nodes.len()];
         let (key, value) = match act {
-            OperationKind::Read => (self.key_to_read(turn), None),
+            OperationKind::Read => (self.key_to_read(), None),
             OperationKind::Write => {
                 let value = self.load.values.fetch_add(1, Ordering::Relaxed) + 1;
                 (self.key_to_write(), Some(value))
             }
         };
-        let call =
-            Call { probe: self.probe, side: Some(self.side), node, key: key.to_string(), value };
+        let call = Call {
+            probe: self.probe,
+            side: Some(self.side),
+            node,
+            key: key.name(self.load.ranges),
+            value,
+        };
         (call, key)
     }
 
-    /// Cycles through the keys of each side and store, so that a few calls cover all of them.
-    fn key_to_read(&mut self, turn: usize) -> Key {
+    /// The number of the next private key, and how often all of them have been used. Taking them in turn makes a
+    /// few calls cover all ranges.
+    fn next_own_key(&mut self) -> (usize, usize) {
+        let (turn, keys) = (self.own_turn, usize::from(self.load.ranges).max(OWN_KEYS_MIN));
+        self.own_turn += 1;
+        (turn % keys, turn / keys)
+    }
+
+    /// Cycles through the keys of each side and store.
+    fn key_to_read(&mut self) -> Key {
+        let (number, cycle) = self.next_own_key();
+        let kind = number + cycle;
         Key::Own {
-            probe: self.read_probes[turn % self.read_probes.len()],
-            side: Side::BOTH[turn / self.read_probes.len() % Side::BOTH.len()],
-            number: self.random.below(OWN_KEYS),
+            probe: self.read_probes[kind % self.read_probes.len()],
+            side: Side::BOTH[kind / self.read_probes.len() % Side::BOTH.len()],
+            number,
         }
     }
 
@@ -221,6 +243,6 @@ impl Stream {
             let round = usize::try_from(self.load.now().0.div_euclid(rounds) + 1).unwrap_or(0);
             return Key::Shared { probe, round };
         }
-        Key::Own { probe, side: self.side, number: self.random.below(OWN_KEYS) }
+        Key::Own { probe, side: self.side, number: self.next_own_key().0 }
     }
 }

@@ -7,7 +7,9 @@
 //! arbitrary faults is tested by `quorate jepsen run` instead. [`run_atlas`] measures many faults in one run.
 
 mod adapter;
+mod answer;
 mod atlas;
+mod blueprint;
 mod etcd;
 mod files;
 mod http;
@@ -15,6 +17,7 @@ mod load;
 mod options;
 mod overview;
 pub(crate) mod page;
+mod placement;
 mod probe;
 mod quorate;
 mod regions;
@@ -28,7 +31,9 @@ mod statistics;
 pub(crate) mod table;
 mod target;
 
+pub use answer::{ANSWER_LEGEND, AnswerTable};
 pub use atlas::{Atlas, AtlasOptions, AtlasPlan, run_atlas};
+pub use blueprint::{LayoutOptions, Original};
 pub use files::write_report;
 pub use options::{CompareOptions, ComparePlan, LeaderSide, PartitionShape, TargetKind};
 pub use page::html;

@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use quorate_types::format_duration;
+use quorate_types::{Ladder, format_duration};
 
+use super::blueprint::{Blueprint, LayoutOptions};
+use super::quorate::probes_for;
 use super::results::Comparison;
 use crate::error::LabError;
 use crate::foreign::ForeignStore;
 use crate::hosts::HostsKind;
-use crate::plan::{NODES_MAX, shell_quote};
+use crate::plan::{NODES_MAX, shell_argument, shell_quote};
 
 /// Maximum duration of a phase.
 const PHASE_MAX: Duration = Duration::from_secs(3600);
@@ -131,6 +133,10 @@ pub struct CompareOptions {
     pub nodes: usize,
     /// The replication factor; `None` means 3 for Quorate and all nodes for etcd.
     pub replication: Option<u8>,
+    /// The ranges, zones and sides, or the keyspace to copy.
+    pub layout: LayoutOptions,
+    /// The levels and ladders of Quorate to compare with `linearizable`; empty means the usual ones.
+    pub levels: Vec<Ladder>,
     /// The shape of the partition.
     pub cut: PartitionShape,
     /// The side that the leader is on.
@@ -219,6 +225,7 @@ pub struct ComparePlan {
     pub(crate) options: CompareOptions,
     pub(crate) hosts: HostsKind,
     pub(crate) replication: u8,
+    pub(crate) blueprint: Blueprint,
     /// The binary that nodes run.
     pub(crate) program: PathBuf,
     /// Earlier comparisons to include in the report.
@@ -236,7 +243,12 @@ impl ComparePlan {
     /// # Errors
     ///
     /// [`LabError::Refused`] describes the invalid option.
-    pub async fn new(options: CompareOptions) -> Result<Self, LabError> {
+    pub async fn new(mut options: CompareOptions) -> Result<Self, LabError> {
+        let is_quorate = options.target == TargetKind::Quorate;
+        if let Some(original) = &options.layout.like {
+            options.nodes = original.layout.nodes.len();
+            options.replication = Some(original.replication()?).filter(|_| is_quorate);
+        }
         let nodes = options.nodes;
         if !(3..=NODES_MAX).contains(&nodes) {
             let message = format!("--nodes {nodes} must be from 3 to {NODES_MAX}");
@@ -277,6 +289,11 @@ impl ComparePlan {
             let message = format!("--replication {replication} must be from 3 to {nodes}");
             return Err(LabError::refused(message, ""));
         }
+        probes_for(&options.levels)?;
+        let mut blueprint = Blueprint::new(&options.layout, nodes)?;
+        if !is_quorate {
+            blueprint = Blueprint { sides: blueprint.sides, ..Blueprint::SINGLE_RANGE };
+        }
         let baselines = options.baselines.iter().map(|path| load_comparison(path));
         let baselines = baselines.collect::<Result<_, _>>()?;
         let hosts = HostsKind::choose(options.hosts, &[]).await?;
@@ -293,7 +310,7 @@ impl ComparePlan {
                 find_etcd(options.etcd_binary.as_deref())?
             }
         };
-        Ok(Self { options, hosts, replication, program, baselines })
+        Ok(Self { options, hosts, replication, blueprint, program, baselines })
     }
 
     /// The total duration of the three phases.
@@ -304,14 +321,20 @@ impl ComparePlan {
     /// The command line that repeats this comparison.
     pub(crate) fn command(&self) -> String {
         let options = &self.options;
+        let mut layout = String::new();
+        if options.layout.like.is_none() {
+            layout += &format!(" --nodes {} --replication {}", options.nodes, self.replication);
+        }
+        layout += &options.layout.flags();
+        if options.layout.partitioned.is_empty() {
+            layout += &format!(" --cut {} --leader {}", options.cut.name(), options.leader.name());
+        }
+        let levels = options.levels.iter().map(|level| shell_argument(&level.to_string()));
+        layout.extend(levels.map(|level| format!(" --level {level}")));
         format!(
-            "quorate jepsen compare --target {} --nodes {} --replication {} --cut {} --leader {} \
-             --before {} --cut-time {} --after {} --rate {} --call-timeout {} --seed {} --hosts {}{}",
+            "quorate jepsen compare --target {}{layout} --before {} --cut-time {} --after {} --rate {} \
+             --call-timeout {} --seed {} --hosts {}{}",
             options.target.name(),
-            options.nodes,
-            self.replication,
-            options.cut.name(),
-            options.leader.name(),
             format_duration(options.before),
             format_duration(options.partition_time),
             format_duration(options.after),
@@ -395,6 +418,8 @@ mod tests {
             adapter: None,
             nodes: 5,
             replication: None,
+            layout: LayoutOptions::default(),
+            levels: Vec::new(),
             cut: PartitionShape::Halves,
             leader: LeaderSide::Minority,
             before: Duration::from_secs(10),

@@ -6,15 +6,21 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use quorate_availability::{Layout, LayoutRange};
 use quorate_client::{
     Client, ClientError, ClientOptions, Code, ReadOptions, Receipt, SESSION_BEGIN, WriteOptions,
 };
 use quorate_jepsen::liveness::Service;
-use quorate_types::{Copies, Effect, KeyspaceOptions, Ladder, Level, Mode};
+use quorate_types::{
+    Copies, Effect, KeyspaceOptions, Ladder, Level, Mode, Operation, Partitioning, Rung,
+    served_ladder,
+};
 use quorate_workloads::{numbers, problem};
 
+use super::blueprint::Blueprint;
 use super::http::Http;
 use super::options::ComparePlan;
+use super::placement::place_like;
 use super::probe::{OperationKind, Probe, StalenessGuarantee, StoreKind};
 use super::sample::{CallOutcome, Side};
 use super::self_report;
@@ -28,7 +34,6 @@ use crate::recovery::recover;
 use crate::run::create_keyspace;
 use crate::workload::KEYSPACE;
 
-const BOUND_MS: u64 = 5_000;
 /// A generous timeout for the final reads.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,28 +43,74 @@ const REPAIR_METRICS: [(&str, &str); 2] = [
     ("hand-over of hints", "quorate_hint_bytes_handed_over_total"),
 ];
 
-/// The read levels and their staleness guarantees.
-const READS: [(&str, StalenessGuarantee); 8] = [
-    ("linearizable", StalenessGuarantee::Fresh),
-    ("bounded:5s", StalenessGuarantee::Bounded { age_ms: BOUND_MS }),
-    ("session", StalenessGuarantee::None),
-    ("stale", StalenessGuarantee::None),
-    ("eventual:one", StalenessGuarantee::None),
-    ("eventual:quorum", StalenessGuarantee::None),
-    ("eventual:all", StalenessGuarantee::None),
-    ("linearizable@200ms > eventual:one", StalenessGuarantee::None),
+/// The levels that are compared with `linearizable` unless the user chooses others.
+const READS: [&str; 7] = [
+    "bounded:5s",
+    "session",
+    "stale",
+    "eventual:one",
+    "eventual:quorum",
+    "eventual:all",
+    "linearizable@200ms > eventual:one",
+];
+const WRITES: [&str; 6] = [
+    "eventual:one",
+    "eventual:quorum",
+    "eventual:quorum,strict",
+    "eventual:all",
+    "eventual:all,strict",
+    "linearizable@200ms > eventual:one",
 ];
 
-/// The write levels, and the store that each represents if reads use its keys.
-const WRITES: [(&str, Option<StoreKind>); 7] = [
-    ("linearizable", Some(StoreKind::Strong)),
-    ("eventual:one", Some(StoreKind::Eventual)),
-    ("eventual:quorum", None),
-    ("eventual:quorum,strict", None),
-    ("eventual:all", None),
-    ("eventual:all,strict", None),
-    ("linearizable@200ms > eventual:one", None),
-];
+/// The probes of `linearizable` and of `levels`, reads first, each with its ladder. A level is measured for every
+/// operation that accepts it.
+///
+/// # Errors
+///
+/// [`LabError::Refused`] if neither reads nor writes accept a level.
+pub(super) fn probes_for(levels: &[Ladder]) -> Result<Vec<(Probe, Ladder)>, LabError> {
+    let check = |operation, ladder: &Ladder| served_ladder(Mode::Mixed, operation, ladder);
+    for level in levels {
+        if let (Err(refusal), Err(_)) =
+            (check(Operation::Read, level), check(Operation::Write, level))
+        {
+            return Err(LabError::refused(format!("invalid --level {level}: {refusal}"), ""));
+        }
+    }
+    let ladders = |operation, usual: &[&str]| {
+        let usual = usual.iter().filter(|_| levels.is_empty());
+        let usual = usual.map(|level| level.parse().expect("the built-in levels are valid"));
+        let mut ladders = vec![Ladder::from(Level::Linearizable)];
+        for ladder in levels.iter().cloned().chain(usual) {
+            if check(operation, &ladder).is_ok() && !ladders.contains(&ladder) {
+                ladders.push(ladder);
+            }
+        }
+        ladders
+    };
+    let reads = ladders(Operation::Read, &READS).into_iter().map(|ladder| {
+        let guarantee = match ladder.rungs() {
+            [Rung { level: Level::Linearizable, .. }] => StalenessGuarantee::Fresh,
+            [Rung { level: Level::Bounded(age), .. }] => {
+                StalenessGuarantee::Bounded { age_ms: age.as_millis() as u64 }
+            }
+            _ => StalenessGuarantee::None,
+        };
+        (Probe::read(ladder.to_string(), guarantee), ladder)
+    });
+    // Reads use the keys of the linearizable writes, and of the first level that may leave writes uncommitted.
+    let writes = ladders(Operation::Write, &WRITES);
+    let is_eventual = |ladder: &Ladder| ladder.rungs().iter().any(|rung| rung.level.is_eventual());
+    let eventual = writes.iter().position(is_eventual);
+    let writes = writes.into_iter().enumerate().map(|(index, ladder)| {
+        let store = match index {
+            0 => Some(StoreKind::Strong),
+            _ => (Some(index) == eventual).then_some(StoreKind::Eventual),
+        };
+        (Probe::write(ladder.to_string(), store), ladder)
+    });
+    Ok(reads.chain(writes).collect())
+}
 
 /// A running Quorate cluster.
 pub(crate) struct Quorate {
@@ -73,10 +124,13 @@ pub(crate) struct Quorate {
     /// Each side's idle session tokens. A session makes one call at a time.
     sessions: [Mutex<Vec<Bytes>>; 2],
     replication: usize,
+    /// Its copied ranges are in the order of the keyspace.
+    blueprint: Blueprint,
 }
 
-/// The clients for each node.
-struct NodeClients {
+/// The clients for each node, and the original of each range.
+struct Prepared {
+    copied: Vec<LayoutRange>,
     clients: Vec<Client>,
     readers: Vec<Client>,
     metrics: Vec<Http>,
@@ -86,28 +140,23 @@ impl Quorate {
     /// Starts the nodes and creates the keyspace.
     pub(crate) async fn start(plan: &ComparePlan) -> Result<Self, LabError> {
         let options = &plan.options;
+        let (probes, ladders) = probes_for(&options.levels)?.into_iter().unzip();
+        let placements = plan.blueprint.placements();
         let cluster =
-            Cluster::start_on(plan.hosts, options.nodes, &options.dir, &plan.program).await?;
-        let built = Self::build(plan, &cluster).await;
-        match built {
-            Ok(NodeClients { clients, readers, metrics }) => {
-                let reads = READS.map(|(level, guarantee)| Probe::read(level, guarantee));
-                let writes =
-                    WRITES.map(|(level, reference_store)| Probe::write(level, reference_store));
-                let probes: Vec<Probe> = reads.into_iter().chain(writes).collect();
-                let ladder =
-                    |probe: &Probe| probe.level.parse().expect("the built-in levels are valid");
-                Ok(Self {
-                    ladders: probes.iter().map(ladder).collect(),
-                    probes,
-                    clients,
-                    readers,
-                    metrics,
-                    sessions: Default::default(),
-                    replication: plan.replication.into(),
-                    cluster,
-                })
-            }
+            Cluster::start_on(plan.hosts, options.nodes, placements, &options.dir, &plan.program)
+                .await?;
+        match Self::build(plan, &cluster).await {
+            Ok(Prepared { clients, readers, metrics, copied }) => Ok(Self {
+                ladders,
+                probes,
+                clients,
+                readers,
+                metrics,
+                sessions: Default::default(),
+                replication: plan.replication.into(),
+                blueprint: Blueprint { copied, ..plan.blueprint.clone() },
+                cluster,
+            }),
             Err(error) => {
                 cluster.close().await;
                 Err(error)
@@ -115,13 +164,19 @@ impl Quorate {
         }
     }
 
-    async fn build(plan: &ComparePlan, cluster: &Cluster) -> Result<NodeClients, LabError> {
+    async fn build(plan: &ComparePlan, cluster: &Cluster) -> Result<Prepared, LabError> {
         let keyspace = KeyspaceOptions {
             mode: Mode::Mixed,
             replication: plan.replication,
+            partitioning: match plan.blueprint.ranges {
+                1 => Partitioning::Ordered,
+                buckets => Partitioning::Hash(buckets),
+            },
             ..KeyspaceOptions::default()
         };
         create_keyspace(cluster, KEYSPACE, &keyspace, None).await?;
+        let admin = cluster.client(&cluster.endpoints(), KEYSPACE, FINAL_READ_TIMEOUT)?.admin();
+        let copied = place_like(&admin, &plan.blueprint.copied).await?;
         let timeout = plan.options.timeout;
         let client = |endpoint| {
             Client::connect(ClientOptions {
@@ -139,7 +194,8 @@ impl Quorate {
         let endpoints = cluster.endpoints().into_iter();
         let readers =
             endpoints.map(|endpoint| cluster.client(&[endpoint], KEYSPACE, FINAL_READ_TIMEOUT));
-        Ok(NodeClients {
+        Ok(Prepared {
+            copied,
             clients: clients.map_err(LabError::Prepare)?,
             readers: readers.collect::<Result<_, _>>()?,
             metrics: metrics.collect(),
@@ -163,7 +219,7 @@ impl Quorate {
             self.free_sessions(side).push(next.clone());
         }
         let response = response?;
-        Ok(CallResult::done(response.receipt.rung, numbers(&response)))
+        Ok(served(&response.receipt, numbers(&response)))
     }
 
     async fn write(
@@ -177,8 +233,7 @@ impl Quorate {
             ..WriteOptions::default()
         };
         let written = client.put_with(call.key.clone(), value.to_string(), options);
-        let Receipt { rung, .. } = written.await?.receipt;
-        Ok(CallResult::done(rung, Vec::new()))
+        Ok(served(&written.await?.receipt, Vec::new()))
     }
 
     fn free_sessions(&self, side: Side) -> std::sync::MutexGuard<'_, Vec<Bytes>> {
@@ -188,6 +243,13 @@ impl Quorate {
 
     fn take_session(&self, side: Side) -> Bytes {
         self.free_sessions(side).pop().unwrap_or(SESSION_BEGIN)
+    }
+}
+
+fn served(receipt: &Receipt, values: Vec<i64>) -> CallResult {
+    CallResult {
+        has_fallback: !receipt.fallback.is_empty(),
+        ..CallResult::done(receipt.rung, values)
     }
 }
 
@@ -233,17 +295,19 @@ impl Target for Quorate {
     }
 
     fn remarks(&self) -> Vec<String> {
-        let primaries = self.replication;
-        vec![
+        let (ranges, primaries) = (self.blueprint.ranges, self.replication);
+        let mut remarks = vec![
             format!(
-                "One range with {primaries} primaries. Strong levels need a majority of them. Eventual \
-                 levels can use any node, except strict ones, which count only primaries."
+                "Each range (of {ranges}) has {primaries} primaries. Strong levels need a majority of them. \
+                 Eventual levels can use any node, except strict ones, which count only primaries."
             ),
             "Strong levels see an eventual write only after the log has absorbed it, which needs a reachable \
              leader. They therefore miss the other side's eventual writes during the partition. Their \
              guarantees with respect to strong writes still apply."
                 .to_owned(),
-        ]
+        ];
+        remarks.extend(self.blueprint.remarks.iter().cloned());
+        remarks
     }
 
     fn hosts(&self) -> &dyn Hosts {
@@ -263,6 +327,15 @@ impl Target for Quorate {
             primaries: replicas.map(|replica| number(replica.node)).collect(),
             leader: range.filter(|range| range.leader > 0).map(|range| number(range.leader)),
         })
+    }
+
+    async fn layout(&self) -> Result<Option<Layout>, LabError> {
+        let mut layout =
+            self.readers[0].admin().layout(KEYSPACE).await.map_err(LabError::Prepare)?;
+        for (range, original) in layout.ranges.iter_mut().zip(&self.blueprint.copied) {
+            range.weight = original.weight;
+        }
+        Ok(Some(layout))
     }
 
     async fn perform(&self, call: &Call) -> CallResult {
@@ -351,18 +424,19 @@ impl Target for Quorate {
 mod tests {
     use super::*;
 
+    fn names(levels: &[&str]) -> Vec<String> {
+        let levels = Vec::from_iter(levels.iter().map(|it| it.parse().expect("a valid ladder")));
+        let probes = probes_for(&levels).unwrap_or_default().into_iter();
+        probes.map(|(probe, _)| format!("{} {}", probe.act, probe.level)).collect()
+    }
+
     #[test]
-    fn all_levels_are_valid() {
-        for (level, _) in READS {
-            let ladder: Result<Ladder, _> = level.parse();
-            let rungs = ladder.map(|ladder| ladder.rungs().to_vec());
-            assert!(rungs.is_ok_and(|rungs| rungs.iter().all(|rung| rung.level.read().is_ok())));
-        }
-        for (level, _) in WRITES {
-            let ladder: Result<Ladder, _> = level.parse();
-            let rungs = ladder.map(|ladder| ladder.rungs().to_vec());
-            assert!(rungs.is_ok_and(|rungs| rungs.iter().all(|rung| rung.level.write().is_ok())));
-        }
+    fn each_level_is_measured_for_the_operations_that_accept_it() {
+        assert_eq!(names(&[]).len(), READS.len() + WRITES.len() + 2);
+        let expected =
+            ["read linearizable", "read stale", "write linearizable", "write eventual:2,memory"];
+        assert_eq!(names(&["stale", "eventual:2,memory", "stale", "linearizable"]), expected);
+        assert_eq!(names(&["stale@1s > eventual:one,memory"]), [""; 0]);
     }
 
     #[test]

@@ -38,6 +38,11 @@ pub(crate) struct Setup {
     pub(crate) target: String,
     pub(crate) nodes: usize,
     pub(crate) replication: usize,
+    #[serde(default = "one_range")]
+    pub(crate) ranges: usize,
+    /// The zone of each node; empty if they have none.
+    #[serde(default)]
+    pub(crate) zones: Vec<String>,
     pub(crate) hosts: String,
     pub(crate) seed: u64,
     pub(crate) rate_per_second: f64,
@@ -50,6 +55,17 @@ pub(crate) struct Setup {
     pub(crate) took_ms: u64,
 }
 
+/// Earlier releases measured one range.
+const fn one_range() -> usize {
+    1
+}
+
+impl Setup {
+    pub(crate) fn describe_ranges(&self) -> String {
+        format!("{} range{}", self.ranges, if self.ranges == 1 { "" } else { "s" })
+    }
+}
+
 /// The partition. Times are in milliseconds since the start of measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PartitionReport {
@@ -58,8 +74,9 @@ pub(crate) struct PartitionReport {
     pub(crate) whole_ms: f64,
     /// The nodes of the majority side, then those of the minority side.
     pub(crate) sides: [Vec<usize>; 2],
+    /// The nodes that hold a replica of any range.
     pub(crate) primaries: Vec<usize>,
-    /// The leader when the partition started.
+    /// The leader of the first range when the partition started.
     pub(crate) leader: Option<usize>,
     /// Evidence that the partition took effect.
     pub(crate) proof: Option<String>,
@@ -107,6 +124,23 @@ pub(crate) struct SideStats {
     /// The number of unserved calls by error.
     pub(crate) problems: BTreeMap<String, u64>,
     pub(crate) course: TimeSeries,
+    /// What was served in the second half of the partition; `None` without calls.
+    #[serde(default)]
+    pub(crate) settled: Option<Shares>,
+    /// The number of ranges that had calls in that time.
+    #[serde(default)]
+    pub(crate) settled_ranges: usize,
+    /// The prediction of `settled`, for Quorate.
+    #[serde(default)]
+    pub(crate) predicted: Option<Shares>,
+}
+
+/// Shares of the keys, from 0 to 1.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Shares {
+    pub(crate) served: f64,
+    /// Served at the first rung, without a fallback.
+    pub(crate) guaranteed: f64,
 }
 
 /// The call statistics of one phase. Latencies cover served calls only.
@@ -192,9 +226,17 @@ impl Comparison {
         }
     }
 
-    /// A short description of the partition: the size of each side, and the leader's side.
+    /// A short description of the partition: its sides, and the side of the only leader.
     pub(crate) fn partition_name(&self) -> String {
         let [majority, minority] = &self.cut.sides;
+        if self.setup.ranges > 1 {
+            let sides = self
+                .cut
+                .sides
+                .each_ref()
+                .map(|nodes| Vec::from_iter(nodes.iter().map(usize::to_string)).join(" "));
+            return format!("{} ranges, nodes {}", self.setup.ranges, sides.join(" | "));
+        }
         let leader = match self.cut.leader {
             Some(leader) if minority.contains(&leader) => "the leader cut off",
             Some(_) => "the leader with the majority",

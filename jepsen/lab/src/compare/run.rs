@@ -1,11 +1,13 @@
 //! Runs one comparison, from starting the nodes to writing the report.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use quorate_availability::Layout;
 use quorate_workloads::Random;
 use tokio::sync::watch;
 
@@ -13,7 +15,7 @@ use super::files::write_report;
 use super::load::{self, Load};
 use super::options::ComparePlan;
 use super::results::{Comparison, FORMAT, PartitionReport, Repair, Row, Setup, WriteTotals};
-use super::sample::{Moment, Sample, Side, Span};
+use super::sample::{Key, Moment, Sample, Side, Span};
 use super::sides::{Sides, Topology, choose};
 use super::staleness::Ledger;
 use super::statistics::{FinalRead, Run};
@@ -82,6 +84,8 @@ pub async fn compare(
 /// The raw data collected during a run.
 struct RunData {
     topology: Topology,
+    /// The layout when the partition started, if the store has one.
+    layout: Option<Layout>,
     sides: Sides,
     samples: Vec<Sample>,
     partition: Span,
@@ -111,15 +115,20 @@ async fn run_phases(
     let mut stop = pin!(stop);
     let topology = target.standing().await?;
     let mut random = Random::new(options.seed, 0);
-    let sides = choose(&topology, options.cut, options.leader, &mut random)?;
+    let sides = match &plan.blueprint.sides {
+        Some(sides) => sides.clone(),
+        None => choose(&topology, options.cut, options.leader, &mut random)?,
+    };
     let path = options.dir.join(SAMPLES);
-    let load = Arc::new(Load::new(target.clone(), sides.clone(), WARM_UP, &path)?);
+    let load =
+        Arc::new(Load::new(target.clone(), sides.clone(), plan.blueprint.ranges, WARM_UP, &path)?);
     let (stop_sender, stopped) = watch::channel(false);
     let streams = load::start(&load, options.rate_per_second, options.seed, &stopped);
     on_stage(Stage::Before);
     let mut data = RunData {
         // The leader may change; it is looked up again just before the partition.
         topology,
+        layout: None,
         sides,
         samples: Vec::new(),
         partition: Span { begin: Moment::NEVER, end: Moment::NEVER },
@@ -167,7 +176,7 @@ async fn run_phases(
     });
     data.repair.bytes = since.collect();
     tokio::select! {
-        () = run_final_reads(&**target, &mut data) => {}
+        () = run_final_reads(&**target, plan.blueprint.ranges, &mut data) => {}
         () = &mut stop => data.recovered = None,
     }
     Ok(data)
@@ -183,6 +192,12 @@ async fn run_partition(
     let target = &load.target;
     if let Ok(Topology { leader, .. }) = target.standing().await {
         data.topology.leader = leader;
+    }
+    data.layout = target.layout().await?;
+    if let Some(layout) = &data.layout {
+        let primaries = layout.ranges.iter().flat_map(|range| &range.primaries);
+        let primaries = BTreeSet::from_iter(primaries.map(|node| node.0 as usize));
+        data.topology.primaries = primaries.into_iter().collect();
     }
     // Save the counters as a baseline; the results report the difference.
     data.repair.bytes = target.repaired().await;
@@ -201,7 +216,7 @@ async fn run_partition(
 }
 
 /// Reads every key locally at one node on each side, and once linearizably.
-async fn run_final_reads(target: &dyn Target, data: &mut RunData) {
+async fn run_final_reads(target: &dyn Target, ranges: u16, data: &mut RunData) {
     let ledger = Ledger::from_samples(&data.samples);
     let sources = [
         (data.sides.majority[0], FinalReadLevel::Local),
@@ -210,8 +225,8 @@ async fn run_final_reads(target: &dyn Target, data: &mut RunData) {
     ];
     let keys = ledger.keys().into_iter();
     let requests = keys.flat_map(|key| sources.map(|(node, level)| (key, node, level)));
-    let reads = requests.map(async |(key, node, level)| {
-        let values = target.last(node, &key.to_string(), level).await;
+    let reads = requests.map(async |(key, node, level): (Key, _, _)| {
+        let values = target.last(node, &key.name(ranges), level).await;
         (key, values)
     });
     let mut reads = futures::stream::iter(reads).buffer_unordered(FINAL_READ_CONCURRENCY);
@@ -238,6 +253,7 @@ fn build_comparison(
         partition: data.partition,
         measured: Span { begin: Moment(0), end: data.load_end },
         final_reads: &data.final_reads,
+        layout: data.layout.as_ref().map(|layout| (layout, &data.sides)),
     };
     let rows = run.rows();
     let written = || rows.iter().filter_map(|row| row.written.as_ref());
@@ -275,6 +291,8 @@ fn setup(plan: &ComparePlan, target: &dyn Target, took: Duration) -> Setup {
         target: target.name(),
         nodes: options.nodes,
         replication: plan.replication.into(),
+        ranges: plan.blueprint.ranges.into(),
+        zones: plan.blueprint.nodes.iter().map(|node| node.zone.clone()).collect(),
         hosts: plan.hosts.name().to_owned(),
         seed: options.seed,
         rate_per_second: options.rate_per_second,

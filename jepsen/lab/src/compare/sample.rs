@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use quorate_types::Partitioning;
+
 /// A time in microseconds since the start of measurement. It is negative during the warm-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Moment(pub(crate) i64);
@@ -26,9 +28,9 @@ impl Moment {
 /// A side of the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Side {
-    /// The side with a majority of the voters.
+    /// The side with most nodes. It has a majority of the voters, if there is only one range.
     Majority,
-    /// The side without a majority.
+    /// The other side.
     Minority,
 }
 
@@ -67,6 +69,25 @@ impl Key {
         match self {
             Self::Own { probe, .. } | Self::Shared { probe, .. } => probe,
         }
+    }
+
+    /// The index of its range among `ranges`.
+    pub(crate) const fn range(self, ranges: usize) -> usize {
+        match self {
+            Self::Own { number: index, .. } | Self::Shared { round: index, .. } => index % ranges,
+        }
+    }
+
+    /// Its name in a keyspace of `ranges` hash buckets, with a suffix that puts it into its range.
+    pub(crate) fn name(self, ranges: u16) -> String {
+        let mut names = (0_u32..).map(|suffix| match suffix {
+            0 => self.to_string(),
+            suffix => format!("{self}~{suffix}"),
+        });
+        let bucket_of = |name: &String| Partitioning::Hash(ranges).bucket_of(name.as_bytes());
+        let range = Some(self.range(ranges.into()));
+        let name = names.find(|name| bucket_of(name).map(usize::from) == range);
+        name.expect("a hash reaches every bucket")
     }
 }
 
@@ -123,6 +144,8 @@ pub(crate) struct Sample {
     pub(crate) outcome: CallOutcome,
     /// For an unserved write: whether it may still take effect.
     pub(crate) may_apply: bool,
+    /// Whether its receipt reported a fallback.
+    pub(crate) has_fallback: bool,
     /// For a write: the value written.
     pub(crate) written: Option<i64>,
     /// For a read: all values returned.

@@ -150,6 +150,7 @@ mod tests {
             end: Moment(end.unwrap_or(begin + 1000)),
             outcome: end.map_or(CallOutcome::NoResponse, |_| CallOutcome::Done { rung: 0 }),
             may_apply: true,
+            has_fallback: false,
             written: Some(value),
             read: Vec::new(),
             problem: None,

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_types::per_mille;
+use quorate_availability::Layout;
+use quorate_types::{NodeId, Operation, per_mille};
 
 use super::probe::{OperationKind, Probe, StalenessGuarantee, StoreKind};
-use super::results::{Phase, Row, SideStats, StalenessStats, TimeSeries, WriteStats};
+use super::results::{Phase, Row, Shares, SideStats, StalenessStats, TimeSeries, WriteStats};
 use super::sample::{CallOutcome, Key, Moment, Sample, Side, Span};
+use super::sides::Sides;
 use super::staleness::{Ledger, Staleness};
 
 /// The bucket width of a time series.
@@ -34,6 +36,8 @@ pub(crate) struct Run<'a> {
     /// The measured interval: from the end of the warm-up to the end of the load.
     pub(crate) measured: Span,
     pub(crate) final_reads: &'a [FinalRead],
+    /// The layout when the partition started, if the store has one, and the sides.
+    pub(crate) layout: Option<(&'a Layout, &'a Sides)>,
 }
 
 /// A read and its staleness.
@@ -108,7 +112,11 @@ impl Run<'_> {
         for problem in samples.iter().filter_map(|item| item.problem.as_ref()) {
             *problems.entry(problem.clone()).or_default() += 1;
         }
+        let (settled, settled_ranges) = self.settled(&samples);
         SideStats {
+            settled,
+            settled_ranges,
+            predicted: self.predicted(probe, side),
             phases: [0, 1, 2].map(|number| {
                 let samples = samples.iter();
                 let samples = samples.filter(|sample| self.phase_of(sample) == number);
@@ -122,6 +130,49 @@ impl Run<'_> {
             problems,
             course: self.time_series(&samples, &aged),
         }
+    }
+
+    /// The share of the keys that was served in the second half of the partition, when elections are over, and the
+    /// number of ranges that it covers. Each range counts by its weight, not by its calls.
+    fn settled(&self, samples: &[&Sample]) -> (Option<Shares>, usize) {
+        let weights = self.layout.map_or(vec![1.0], |(layout, _)| {
+            layout.ranges.iter().map(|range| range.weight).collect()
+        });
+        let middle = Moment(self.partition.begin.0 / 2 + self.partition.end.0 / 2);
+        let mut by_range: BTreeMap<usize, Vec<&Sample>> = BTreeMap::new();
+        for &sample in samples {
+            // Stand-ins serve the few keys that were written to them, even without a primary.
+            let may_read_hint = sample.written.is_none()
+                && self.probes[sample.key.probe()].reference_store == Some(StoreKind::Eventual)
+                && matches!(sample.key, Key::Own { side, .. } if side == sample.side);
+            if self.phase_of(sample) == 1 && sample.begin >= middle && !may_read_hint {
+                by_range.entry(sample.key.range(weights.len())).or_default().push(sample);
+            }
+        }
+        let total: f64 = by_range.keys().map(|range| weights[*range]).sum();
+        let share = |counts: fn(&Sample) -> bool| {
+            let parts = by_range.iter().map(|(range, calls)| {
+                let counted = calls.iter().filter(|call| counts(call)).count();
+                weights[*range] * (counted as f64 / calls.len() as f64)
+            });
+            parts.sum::<f64>() / total
+        };
+        let shares = (total > 0.0).then(|| Shares {
+            served: share(Sample::is_done),
+            guaranteed: share(|call| call.outcome.rung() == Some(0) && !call.has_fallback),
+        });
+        (shares, by_range.len())
+    }
+
+    fn predicted(&self, probe: usize, side: Side) -> Option<Shares> {
+        let ((layout, sides), probe) = (self.layout?, &self.probes[probe]);
+        let nodes = Vec::from_iter(sides.nodes(side).iter().map(|node| NodeId(*node as u64)));
+        let operation = match probe.act {
+            OperationKind::Read => Operation::Read,
+            OperationKind::Write => Operation::Write,
+        };
+        let share = layout.share(&nodes, operation, &probe.level.parse().ok()?)?;
+        Some(Shares { served: share.served, guaranteed: share.guaranteed })
     }
 
     fn aged<'a>(&self, samples: &[&'a Sample]) -> Vec<ReadStaleness<'a>> {
@@ -312,6 +363,7 @@ mod tests {
             end: Moment((begin_ms + took_ms) * 1_000),
             outcome,
             may_apply: false,
+            has_fallback: false,
             written: None,
             read: Vec::new(),
             problem: (!matches!(outcome, CallOutcome::Done { .. }))
@@ -332,6 +384,7 @@ mod tests {
             partition: PARTITION,
             measured: Span { begin: Moment(0), end: Moment(3_000_000) },
             final_reads,
+            layout: None,
         };
         (run.rows(), run.staleness_violations())
     }

@@ -63,6 +63,15 @@ pub(crate) fn writes_lost(count: usize) -> String {
     }
 }
 
+/// Joins names with commas and a final `and`.
+pub(crate) fn list(names: &[String]) -> String {
+    match names {
+        [] => String::new(),
+        [one] => one.clone(),
+        [rest @ .., last] => format!("{} and {last}", rest.join(", ")),
+    }
+}
+
 fn time_or_none(ms: Option<f64>) -> String {
     ms.map_or(NONE.to_owned(), time)
 }
@@ -81,12 +90,14 @@ impl Comparison {
             let nodes = cut.sides[side.index()].iter().map(usize::to_string);
             nodes.collect::<Vec<_>>().join(" ")
         };
+        let leader = if setup.ranges == 1 { "leader" } else { "leader of the first range" };
         let mut text = format!(
-            "{}: {} on {} nodes ({}), {} replicas, seed {}\npartition: {} | {} for {}, leader {}; {}\n",
+            "{}: {} on {} nodes ({}), {}, {} replicas, seed {}\npartition: {} | {} for {}, {leader} {}; {}\n",
             self.outcome,
             setup.target,
             setup.nodes,
             setup.hosts,
+            setup.describe_ranges(),
             setup.replication,
             setup.seed,
             nodes(Side::Majority),
@@ -114,8 +125,25 @@ impl Comparison {
         for reason in &self.doubts {
             text += &format!("inconclusive: {reason}\n");
         }
-        text + &format!("reproduce: {}", setup.command)
+        text + &format!("reproduce: {}", fold_command(&setup.command))
     }
+}
+
+/// Continues a command on further lines, each starting with a flag, so that it fits 100 columns.
+fn fold_command(command: &str) -> String {
+    // A quoted shell command may contain flags of its own.
+    if command.contains(" --client ") {
+        return command.to_owned();
+    }
+    let mut lines: Vec<String> = Vec::new();
+    for part in command.split(" --") {
+        match lines.last_mut() {
+            Some(line) if line.len() + part.len() < 84 => *line += &format!(" --{part}"),
+            Some(_) => lines.push(format!("  --{part}")),
+            None => lines.push(part.to_owned()),
+        }
+    }
+    lines.join(" \\\n")
 }
 
 fn cells(row: &Row, side: Side) -> Vec<String> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_availability::Layout;
 use quorate_jepsen::liveness::Service;
 use tokio::sync::MutexGuard;
 
@@ -62,6 +63,8 @@ pub(crate) struct CallResult {
     pub(crate) outcome: CallOutcome,
     /// For an unserved write: whether it may still take effect.
     pub(crate) may_apply: bool,
+    /// Whether the receipt reported a fallback.
+    pub(crate) has_fallback: bool,
     /// The values that a read returned.
     pub(crate) values: Vec<i64>,
     /// The error, without details that vary between calls.
@@ -80,6 +83,7 @@ impl CallResult {
             end: time.end,
             outcome: self.outcome,
             may_apply: self.may_apply,
+            has_fallback: self.has_fallback,
             written: call.value,
             read: self.values,
             problem: self.problem,
@@ -87,11 +91,17 @@ impl CallResult {
     }
 
     pub(crate) fn done(rung: u32, values: Vec<i64>) -> Self {
-        Self { outcome: CallOutcome::Done { rung }, may_apply: true, values, problem: None }
+        Self {
+            outcome: CallOutcome::Done { rung },
+            may_apply: true,
+            has_fallback: false,
+            values,
+            problem: None,
+        }
     }
 
     pub(crate) fn failed(outcome: CallOutcome, may_apply: bool, problem: String) -> Self {
-        Self { outcome, may_apply, values: Vec::new(), problem: Some(problem) }
+        Self { outcome, may_apply, has_fallback: false, values: Vec::new(), problem: Some(problem) }
     }
 }
 
@@ -121,8 +131,13 @@ pub(crate) trait Target: Send + Sync {
 
     fn hosts(&self) -> &dyn Hosts;
 
-    /// The current voters and leader.
+    /// The current voters and leader of the first range.
     async fn standing(&self) -> Result<Topology, LabError>;
+
+    /// The current layout, if the store's availability can be predicted from it.
+    async fn layout(&self) -> Result<Option<Layout>, LabError> {
+        Ok(None)
+    }
 
     /// Executes a call with a single attempt.
     async fn perform(&self, call: &Call) -> CallResult;

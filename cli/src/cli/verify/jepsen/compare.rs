@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_lab::compare::{
-    CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide, PartitionShape,
-    REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time,
-    write_report,
+    ANSWER_LEGEND, CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LayoutOptions,
+    LeaderSide, Original, PartitionShape, REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind,
+    compare, compare_regions, regions_load_time, write_report,
 };
 use quorate_lab::{ForeignStore, HostsKind, LabError, Outcome};
-use quorate_types::parse_duration;
+use quorate_types::{Ladder, parse_duration};
 
 use crate::cli::error::CliError;
+use crate::cli::global::{GlobalArgs, parse_endpoint};
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
 
@@ -28,7 +29,9 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   quorate jepsen compare
-  quorate jepsen compare --leader majority --cut-time 30s --seed 7
+  quorate jepsen compare --like db1:7450 --keyspace orders --partitioned zone-a
+  quorate jepsen compare --nodes 6 --zones 3 --ranges 32 --partitioned a --level eventual:quorum
+  quorate jepsen compare --ranges 1 --leader majority --cut-time 30s --seed 7
   quorate jepsen compare --hosts proxy --before 3s --cut-time 5s --after 5s --rate 150
   quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
   quorate jepsen compare --adapter mongodb.toml --adapter redis.toml   # Quorate and two others
@@ -37,17 +40,16 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
   quorate jepsen compare --all-partitions   # a heat map of 84 faults, for Quorate and etcd
   quorate jepsen compare --all-partitions --target quorate --cells links/AB-BA,five
 
-Partitions five nodes into groups of three and two. Clients on both sides send the same requests,
-with one stream per read and write level: linearizable, bounded, session, stale, eventual (one,
-quorum, all; sloppy and strict) and ladders. For each level and side, the report shows how many
-requests were served before, during and after the partition, their latency, the time without
-service, and the staleness of reads relative to all acknowledged writes. It also shows lost
-acknowledged writes, conflicts, and the cost of reconciling both sides.
+Partitions five nodes with 16 ranges into groups of three and two. Clients on both sides send the
+same requests, with one stream per read and write level. The report starts with the share of the
+keys that each level served on each side, beside the prediction of `explain --if-partitioned`, and
+with its staleness, lost writes and conflicts. A sentence states what each weaker level gained over
+linearizable, and what that cost. --details and the result files add latencies, the time without
+service, and the cost of reconciling both sides.
 
-By default the keys have three replicas. The minority side has one, the leader, so the majority
-must first elect a new leader. The minority also has a node without a replica, which can act as a
-stand-in except at strict levels. --leader majority puts the leader on the majority side, and
---cut leader isolates only the leader.
+--like only reads the layout of the running cluster; the load and the partition are local. Without
+--partitioned, the minority side has one replica of the first range, its leader. --leader majority
+puts that leader on the majority side, and --cut leader isolates only that leader.
 
 etcd is tested under the same partition with the operations it supports: linearizable puts and
 gets, and serializable gets. This requires --hosts netns and an etcd binary, which is taken from
@@ -103,10 +105,30 @@ pub(in crate::cli) struct CompareArgs {
     /// Replication factor [default: 3; etcd has a replica on every node]
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
+    /// Number of Quorate's ranges [default: 16]
+    #[arg(long, value_name = "N", conflicts_with_all = ["regions", "all_partitions"])]
+    ranges: Option<u16>,
+    /// Number of zones, named a, b, …; or zone names, which are assigned to the nodes in turn
+    #[arg(long, value_name = "N|NAME,…", value_delimiter = ',', conflicts_with_all = ["regions", "all_partitions"])]
+    zones: Vec<String>,
+    /// Copy the nodes, zones and replicas of a running cluster's --keyspace to local processes
+    #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',', value_parser = parse_endpoint)]
+    #[arg(conflicts_with_all = ["regions", "all_partitions", "nodes", "replication", "ranges", "zones"])]
+    like: Vec<String>,
+    /// Nodes, zones or regions that form one side of the partition
+    #[arg(long, value_name = "NAME[,…]", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["regions", "all_partitions", "cut", "leader"])]
+    partitioned: Vec<String>,
+    /// Level or ladder of Quorate to compare with linearizable; may be repeated [default: the usual ones]
+    #[arg(long, value_name = "LEVEL", conflicts_with_all = ["regions", "all_partitions"])]
+    level: Vec<Ladder>,
+    /// Also print latencies, gaps and recovery times for each level and side
+    #[arg(long, conflicts_with_all = ["regions", "all_partitions"])]
+    details: bool,
     /// Shape of the partition: halves, or leader to isolate the leader
     #[arg(long, value_name = "CUT[,…]", default_value = "halves", value_delimiter = ',')]
     cut: Vec<PartitionShape>,
-    /// Side of the partition that has the leader: minority or majority
+    /// Side of the partition that has the first range's leader: minority or majority
     #[arg(long, value_name = "SIDE[,…]", default_value = "minority", value_delimiter = ',')]
     leader: Vec<LeaderSide>,
     /// Time to run before the partition
@@ -147,8 +169,24 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|error| error.to_string())
 }
 
-pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(), CliError> {
+/// Reads the layout of the keyspace that `--like` names. Nothing else is sent to that cluster.
+async fn read_original(endpoints: &[String], global: GlobalArgs) -> Result<Original, CliError> {
+    let client = global.with_endpoints(endpoints).with_saved_context(false)?.session()?.client;
+    let keyspace = client.keyspace_name().to_owned();
+    let layout = client.admin().layout(&keyspace).await?;
+    Ok(Original { endpoints: endpoints.join(","), keyspace, layout })
+}
+
+pub(super) async fn run(
+    mut args: CompareArgs,
+    global: GlobalArgs,
+    mut output: Output,
+) -> Result<(), CliError> {
     output.warn_about_debug_build();
+    let like = match &args.like[..] {
+        [] => None,
+        endpoints => Some(read_original(endpoints, global).await?),
+    };
     let mut signals = Interrupts::listen()?;
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
@@ -166,7 +204,9 @@ pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(),
         return atlas::run(options(args)?, selection, signals.next(), output).await;
     }
     let (partitions, targets) = (partitions(&args), args.target.clone());
-    let first = options(args)?;
+    let has_details = args.details;
+    let mut first = options(args)?;
+    first.layout.like = like;
     let stores = first.for_stores(&targets, &adapters).map_err(lab_error)?;
     let cases: Vec<CompareOptions> = partitions
         .iter()
@@ -195,7 +235,7 @@ pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(),
         let comparison =
             with_progress(plan.load_time(), async |on_stage| compare(plan, on_stage, stop).await)
                 .await?;
-        show(&comparison, cases.len() > 1, &mut output)?;
+        show(&comparison, cases.len() > 1, has_details, &mut output)?;
         all.push(comparison);
         if is_stopped {
             break;
@@ -254,6 +294,7 @@ fn partitions(args: &CompareArgs) -> Vec<(PartitionShape, LeaderSide)> {
 fn show(
     comparison: &Comparison,
     is_one_of_several: bool,
+    has_details: bool,
     output: &mut Output,
 ) -> Result<(), CliError> {
     if output.is_json() {
@@ -262,13 +303,41 @@ fn show(
         if is_one_of_several {
             output.line(format!("\n{}", comparison.name()))?;
         }
-        output.line(table(&Comparison::OVERVIEW_HEADINGS, comparison.overview()))?;
+        for answer in comparison.answer() {
+            output.line(format!(
+                "{}\n{}\n",
+                answer.caption,
+                table(&answer.headings, answer.rows)
+            ))?;
+        }
+        for (level, text) in comparison.tradeoffs() {
+            output.line(wrap(&format!("- {level} {text}"), "  "))?;
+        }
+        for note in comparison.notes().iter().map(String::as_str).chain([ANSWER_LEGEND]) {
+            output.line(format!("\n{}", wrap(note, "")))?;
+        }
+        if has_details {
+            output.line(format!("\n{}\n\n{LEGEND}", table(&HEADINGS, comparison.table())))?;
+        }
         output.line("")?;
-        output.line(table(&HEADINGS, comparison.table()))?;
-        output.line(format!("\n{LEGEND}\n"))?;
         output.line(comparison.summary())?;
     }
     output.flush()
+}
+
+/// Breaks text into lines of at most 100 columns, and starts each further line with `indent`.
+fn wrap(text: &str, indent: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        // A unit stays with its number.
+        let limit = if matches!(word, "%" | "s" | "ms") { 100 } else { 97 };
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < limit => *line += &format!(" {word}"),
+            Some(_) => lines.push(format!("{indent}{word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n")
 }
 
 /// The options for the first case.
@@ -300,6 +369,13 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
         adapter: None,
         nodes: args.nodes,
         replication: args.replication,
+        layout: LayoutOptions {
+            ranges: args.ranges,
+            zones: args.zones,
+            partitioned: args.partitioned,
+            like: None,
+        },
+        levels: args.level,
         cut: args.cut[0],
         leader: args.leader[0],
         before: args.before,

@@ -12,7 +12,7 @@ mod watchdog;
 use clap::Subcommand;
 
 use crate::cli::error::CliError;
-use crate::cli::output::Output;
+use crate::cli::global::GlobalArgs;
 
 pub(in crate::cli) use self::{interrupts::Interrupts, matrix::exit_for, run::lab_error};
 
@@ -30,13 +30,14 @@ pub(in crate::cli) enum JepsenCommand {
 
 pub(in crate::cli) async fn run(
     command: JepsenCommand,
-    mut output: Output,
+    global: GlobalArgs,
 ) -> Result<(), CliError> {
+    let mut output = global.output();
     output.outlive_reader();
     match command {
         JepsenCommand::Check(args) => check::run(&args, output),
         JepsenCommand::Run(args) => run::run(*args, output).await,
-        JepsenCommand::Compare(args) => compare::run(*args, output).await,
+        JepsenCommand::Compare(args) => compare::run(*args, global, output).await,
         JepsenCommand::CheckAdapter(args) => adapter::check(args, output).await,
     }
 }

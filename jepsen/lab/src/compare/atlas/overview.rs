@@ -100,11 +100,15 @@ impl Atlas {
                 level: row.level,
                 is_linearizable: row.is_linearizable,
                 shares: [totals.share()].into_iter().chain(in_common).collect(),
-                gap_ms: totals.gap_ms.map(|ms| ms as f64),
-                staleness_ms: totals.staleness_ms.map(|ms| ms as f64),
+                predicted: Vec::new(),
+                cells: Vec::from(
+                    [totals.gap_ms, totals.staleness_ms]
+                        .map(|ms| ms.map(|ms| time(ms as f64)).unwrap_or_default()),
+                ),
                 lost: totals.lost,
             }
         });
+        headings.extend(["longest gap", "staleness"].map(String::from));
         overview::html(&headings, &Vec::from_iter(rows))
             + "<p class=\"note\">Served: successful calls at all running nodes, after the store's grace \
                 period. Gap: the longest wait at a node that then served the level. Staleness: the age of the oldest \

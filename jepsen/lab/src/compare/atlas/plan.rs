@@ -6,6 +6,7 @@ use quorate_types::format_duration;
 
 use super::cells::{self, Cell};
 use super::fault::check_strace;
+use crate::compare::blueprint::Blueprint;
 use crate::compare::options::{CompareOptions, ComparePlan, TargetKind};
 use crate::error::LabError;
 use crate::foreign::ForeignStore;
@@ -65,6 +66,7 @@ impl StorePlan {
         let mut plan = self.base.clone();
         (plan.options.nodes, plan.hosts) = self.layout(cell);
         plan.replication = u8::try_from(cell.state.nodes).expect("the node count is small");
+        plan.blueprint = Blueprint::SINGLE_RANGE;
         let name = format!("{}-{}", plan.options.label(), cell.name.replace('/', "-"));
         plan.options.dir.extend([CLUSTERS, &name]);
         plan

@@ -40,6 +40,7 @@ fn call(probe: usize, node: usize, second: i64) -> Sample {
         end: at_ms(begin_ms + 10),
         outcome: if is_served { CallOutcome::Done { rung: 0 } } else { CallOutcome::Refused },
         may_apply: false,
+        has_fallback: false,
         written: (probe == WRITE).then_some(second * 10 + node as i64),
         read: Vec::from_iter((probe == READ && is_served).then_some(second * 10 + FOLLOWER as i64)),
         problem: (!is_served).then(|| "<no \"leader\">".to_owned()),

@@ -15,9 +15,9 @@ use std::fmt::Write;
 
 use quorate_jepsen::picture::escape;
 
-use super::overview;
 use super::results::Comparison;
 use super::table::time;
+use super::{answer, overview};
 use style::STYLE;
 
 /// Renders a comparison's page, which also shows the comparisons in `others`.
@@ -34,10 +34,11 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     page += &format!(
         "<body><header><h1>{target} under a partition <b class=\"badge \
          {outcome}\">{outcome}</b></h1><p class=\"lead\">The same load runs on both sides of a network \
-             partition, at every consistency level: {nodes} nodes, {replication} replicas, partitioned for \
+             partition, at each consistency level: {nodes} nodes, {ranges}, {replication} replicas, partitioned for \
              {seconds}. {rate:.0} calls per second in total, each with one attempt and a timeout of \
              {timeout}.</p></header>",
         nodes = setup.nodes,
+        ranges = setup.describe_ranges(),
         replication = setup.replication,
         rate = setup.rate_per_second,
         timeout = time(setup.timeout_ms as f64),
@@ -63,7 +64,7 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
         stores.iter().map(named).collect()
     };
     page += "<main>";
-    page += &format!("<section id=\"overview\">{}</section>", overview::of_comparisons(&stores));
+    page += &format!("<section id=\"overview\">{}</section>", answer::html(&stores));
     page += &section("nodes", "Topology", &render_each(nodes::render));
     page += &section("said", "Summary", &render_each(summary::render));
     page += &section("grid", "Availability by level and side", &grid::render(&stores));

@@ -75,8 +75,9 @@ pub(super) fn render(comparison: &Comparison) -> String {
         svg += "<span><svg width=\"16\" height=\"16\"><circle cx=\"8\" cy=\"8\" r=\"6.5\" \
                 class=\"outsider\"/></svg>no replica; routes requests, acts as a stand-in</span>";
     }
-    svg += "<span><svg width=\"18\" height=\"18\"><circle cx=\"9\" cy=\"9\" r=\"7\" class=\"crown\"/></svg>\
-            leader when the partition started</span>";
+    svg += "<span><svg width=\"18\" height=\"18\"><circle cx=\"9\" cy=\"9\" r=\"7\" class=\"crown\"/></svg>";
+    svg += if comparison.setup.ranges == 1 { "leader" } else { "leader of the first range" };
+    svg += " when the partition started</span>";
     svg += "<span><svg width=\"26\" height=\"10\"><line x1=\"0\" y1=\"5\" x2=\"26\" y2=\"5\" \
             class=\"gone\"/></svg>link blocked by the partition</span></div>";
     svg

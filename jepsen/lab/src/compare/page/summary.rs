@@ -7,7 +7,7 @@ use quorate_jepsen::picture::escape;
 use super::super::probe::OperationKind;
 use super::super::results::{Comparison, Row, SideStats};
 use super::super::sample::Side;
-use super::super::table::{time, writes_lost};
+use super::super::table::{list, time, writes_lost};
 
 /// A level that served at least this share of calls counts as always available.
 const AVAILABLE_MIN_SHARE: f64 = 0.99;
@@ -27,15 +27,6 @@ fn part(row: &Row, side: Side) -> &SideStats {
 
 fn served_during_partition(row: &Row, side: Side) -> Option<f64> {
     part(row, side).phases[1].served()
-}
-
-/// Joins names with commas and a final `and`.
-fn list(names: &[String]) -> String {
-    match names {
-        [] => String::new(),
-        [one] => one.clone(),
-        [rest @ .., last] => format!("{} and {last}", rest.join(", ")),
-    }
 }
 
 /// The distinct stores' names, as HTML.
@@ -142,7 +133,7 @@ fn strongest_write(comparison: &Comparison) -> Option<&Row> {
 }
 
 fn election(comparison: &Comparison) -> Option<String> {
-    let leader = comparison.cut.leader?;
+    let leader = comparison.cut.leader.filter(|_| comparison.setup.ranges == 1)?;
     let first = part(strongest_write(comparison)?, Side::Majority).first_after_cut_ms;
     let after = match first {
         Some(ms) => format!("served its first strong write after {}", time(ms)),

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use super::super::probe::OperationKind;
 use super::super::results::{
-    Comparison, FORMAT, PartitionReport, Phase, Repair, Row, Setup, SideStats, StalenessStats,
-    TimeSeries, WriteStats, WriteTotals,
+    Comparison, FORMAT, PartitionReport, Phase, Repair, Row, Setup, Shares, SideStats,
+    StalenessStats, TimeSeries, WriteStats, WriteTotals,
 };
 use super::html;
 
@@ -25,6 +25,9 @@ fn part(served_during_partition: u64) -> SideStats {
         first_after_cut_ms: Some(40.0),
         first_after_heal_ms: Some(90.0),
         silence_ms: 120.0,
+        settled: None,
+        settled_ranges: 0,
+        predicted: None,
         behind: [
             Some(StalenessStats {
                 reads: 50,
@@ -72,6 +75,8 @@ fn comparison() -> Comparison {
             target: "a <store>".to_owned(),
             nodes: 5,
             replication: 3,
+            ranges: 1,
+            zones: Vec::new(),
             hosts: "proxy".to_owned(),
             seed: 7,
             rate_per_second: 300.0,
@@ -179,6 +184,30 @@ fn summary_matches_the_metrics() {
     let text = summary(&comparison);
     assert!(text.contains("<b>4 were lost</b>"), "{text}");
     assert!(text.contains("stayed with the majority"), "{text}");
+}
+
+#[test]
+fn answer_separates_committed_from_uncommitted_writes_and_states_each_tradeoff() {
+    let mut comparison = comparison();
+    let stale = comparison.rows[0].clone();
+    let mut strong = Row { level: "linearizable".to_owned(), ..stale.clone() };
+    for side in &mut strong.sides {
+        side.behind = [Some(StalenessStats::default()), side.behind[0].clone()];
+    }
+    let mut one = Row { level: "eventual:one".to_owned(), ..stale };
+    one.sides[1].settled = Some(Shares { served: 0.8, guaranteed: 0.8 });
+    one.sides[1].predicted = Some(Shares { served: 0.75, guaranteed: 0.75 });
+    comparison.rows.extend([strong, one]);
+    let [reads, _] = comparison.answer();
+    assert_eq!(reads.rows[1], ["read", "linearizable", "100 %", "0 %", "0", "1.9 s"]);
+    assert_eq!(reads.rows[2][3], "80 % (75 %)");
+    let cost = "at the cost of reads up to 1.9 s behind committed writes.";
+    let expected = [
+        ("stale", format!("gained nothing over linearizable in a lasting partition, {cost}")),
+        ("eventual:one", format!("served another 80 % of reads in the minority, {cost}")),
+    ];
+    assert_eq!(comparison.tradeoffs(), expected);
+    assert!(section(&html(&comparison, &[]), "overview").contains(&expected[1].1));
 }
 
 #[test]
