@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::internal::{Command, EventualRequest, EventualResponse, LadderOutcome};
-use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
+use quorate_storage::engine::{Engine, IndexPage, IndexRequest, Position, ScanRequest};
 use quorate_storage::log::NodeLog;
-use quorate_types::causal::{Dots, KeyState};
+use quorate_types::causal::{Attempt, Dot, Dots, KeyState};
 use quorate_types::{
     ConflictPolicy, Copies, ExpiryClock, KeyInterval, NodeId, RangeId, RequestId, Revision, Task,
     Timestamp,
@@ -19,8 +19,6 @@ use tokio::time::Instant;
 
 use crate::error::EventualError;
 use crate::quorum::Holders;
-use quorate_storage::engine::Position;
-use quorate_types::causal::{Attempt, Dot};
 
 /// The dependencies of a node's eventual store.
 #[derive(Clone)]
@@ -166,6 +164,11 @@ impl RangePlacement {
         self.leaving.contains(&node) || self.change.absent.contains(&node)
     }
 
+    /// Whether a node is a primary, is becoming one, or owes a handoff.
+    pub(crate) fn has_role(&self, node: NodeId) -> bool {
+        self.holders.is_primary(node) || self.incoming == Some(node) || self.owes_handoff(node)
+    }
+
     /// The former primaries that a new one may fill from, and that stay filled until it is.
     pub(crate) fn predecessors(&self) -> impl Iterator<Item = &NodeId> {
         self.leaving.iter().chain(&self.change.replaced)
@@ -294,7 +297,8 @@ pub trait Placements: Send + Sync {
     }
 }
 
-/// The committed state of `mixed` ranges, as this node has applied it, and proposals to their Raft logs.
+/// The committed state of `mixed` ranges, as this node has applied it, and proposals to their Raft logs. The
+/// defaults are those of a node without logs.
 #[async_trait::async_trait]
 pub trait CommittedState: Send + Sync {
     /// A key's committed live values and context, and the index of the entry as of which they hold, or a
@@ -304,9 +308,11 @@ pub trait CommittedState: Send + Sync {
     /// [`EventualError`] if the replica is temporarily unavailable or corrupt.
     fn committed(
         &self,
-        range: RangeId,
-        key: &[u8],
-    ) -> Result<Option<(KeyState, u64)>, EventualError>;
+        _range: RangeId,
+        _key: &[u8],
+    ) -> Result<Option<(KeyState, u64)>, EventualError> {
+        Ok(None)
+    }
 
     /// A page of committed keys, with the log's base from before the scan. `None` if this node has
     /// no replica of the range's log.
@@ -315,9 +321,11 @@ pub trait CommittedState: Send + Sync {
     /// As [`CommittedState::committed`].
     fn keys(
         &self,
-        range: RangeId,
-        request: &quorate_storage::engine::ScanRequest,
-    ) -> Result<Option<KeysPage>, EventualError>;
+        _range: RangeId,
+        _request: &ScanRequest,
+    ) -> Result<Option<KeysPage>, EventualError> {
+        Ok(None)
+    }
 
     /// A page of index entries of the committed keys.
     ///
@@ -329,7 +337,9 @@ pub trait CommittedState: Send + Sync {
 
     /// All dots that the log has received, including closed incarnations, and the applied index at that time.
     /// `None` if this node has no replica of the range's log.
-    fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)>;
+    fn taken_in(&self, _range: RangeId) -> Option<(Dots, u64)> {
+        None
+    }
 
     /// The revision at or below which this node's replica of the range's log will apply no further write.
     fn closed(&self, _range: RangeId) -> Revision {
@@ -397,7 +407,9 @@ pub trait CommittedState: Send + Sync {
     }
 
     /// The index of the last applied entry, and of the last one whose effects are on this disk.
-    fn applied_and_durable(&self, range: RangeId) -> (u64, u64);
+    fn applied_and_durable(&self, _range: RangeId) -> (u64, u64) {
+        (0, 0)
+    }
 
     /// Whether the log has ended a range on this node. `None` if this node has no replica of the range's log.
     fn ending(&self, _range: RangeId) -> Option<RangeEnd> {
@@ -419,7 +431,9 @@ pub trait CommittedState: Send + Sync {
     }
 
     /// The leader of the range's log, as far as this node knows.
-    fn leader(&self, range: RangeId) -> Option<NodeId>;
+    fn leader(&self, _range: RangeId) -> Option<NodeId> {
+        None
+    }
 
     /// Whether a transaction has reserved a key, so that it cannot be absorbed now.
     fn is_reserved(&self, _range: RangeId, _key: &[u8]) -> bool {
@@ -427,11 +441,13 @@ pub trait CommittedState: Send + Sync {
     }
 
     /// Requests a flush of the applied state to disk.
-    async fn flush(&self, range: RangeId);
+    async fn flush(&self, _range: RangeId) {}
 
     /// Waits until this node has applied everything that was committed when this was called, for `key` or for
     /// the whole range. Returns whether it did.
-    async fn catch_up(&self, range: RangeId, key: Option<&[u8]>, deadline: Instant) -> bool;
+    async fn catch_up(&self, _range: RangeId, _key: Option<&[u8]>, _deadline: Instant) -> bool {
+        false
+    }
 
     /// Like [`CommittedState::decide`], for the `Update` command of a ladder or of a majority write. One that
     /// `is_blind` is declined if an overlay may hold a majority write.
@@ -456,9 +472,11 @@ pub trait CommittedState: Send + Sync {
     async fn decide(
         &self,
         range: RangeId,
-        proposal: Proposal,
-        deadline: Instant,
-    ) -> Result<Revision, EventualError>;
+        _proposal: Proposal,
+        _deadline: Instant,
+    ) -> Result<Revision, EventualError> {
+        Err(EventualError::NoRange(range))
+    }
 }
 
 /// The result of [`CommittedState::catch_up_with_overlays`].
@@ -540,44 +558,4 @@ pub enum Proposal {
 /// A committed state for nodes without Raft logs.
 pub struct NoLogs;
 
-#[async_trait::async_trait]
-impl CommittedState for NoLogs {
-    fn committed(&self, _: RangeId, _: &[u8]) -> Result<Option<(KeyState, u64)>, EventualError> {
-        Ok(None)
-    }
-
-    fn keys(
-        &self,
-        _: RangeId,
-        _: &quorate_storage::engine::ScanRequest,
-    ) -> Result<Option<KeysPage>, EventualError> {
-        Ok(None)
-    }
-
-    fn taken_in(&self, _: RangeId) -> Option<(Dots, u64)> {
-        None
-    }
-
-    fn applied_and_durable(&self, _: RangeId) -> (u64, u64) {
-        (0, 0)
-    }
-
-    fn leader(&self, _: RangeId) -> Option<NodeId> {
-        None
-    }
-
-    async fn flush(&self, _: RangeId) {}
-
-    async fn catch_up(&self, _: RangeId, _: Option<&[u8]>, _: Instant) -> bool {
-        false
-    }
-
-    async fn decide(
-        &self,
-        range: RangeId,
-        _: Proposal,
-        _: Instant,
-    ) -> Result<Revision, EventualError> {
-        Err(EventualError::NoRange(range))
-    }
-}
+impl CommittedState for NoLogs {}

@@ -20,6 +20,7 @@ use crate::options::EventualOptions;
 use crate::quorum::{Holders, Reachability, Targets};
 use crate::replica::SyncHandle;
 use crate::replica::rows::INCARNATION_GROUP;
+use crate::signals::Signals;
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const INCARNATIONS_PER_DISK: u32 = 1 << 24;
@@ -37,6 +38,7 @@ pub(crate) struct Host {
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) placements: Arc<dyn Placements>,
     pub(crate) committed_state: Arc<dyn CommittedState>,
+    pub(crate) signals: Arc<Signals>,
 }
 
 impl Host {
@@ -48,7 +50,18 @@ impl Host {
     ) -> Result<Host, EventualError> {
         let EventualDependencies { log, engine, peers, placements, committed_state } = dependencies;
         let incarnation = next_incarnation(&log).await?;
-        Ok(Host { node, incarnation, options, log, engine, peers, placements, committed_state })
+        let signals = Arc::default();
+        Ok(Host {
+            node,
+            incarnation,
+            options,
+            log,
+            engine,
+            peers,
+            placements,
+            committed_state,
+            signals,
+        })
     }
 
     /// The actor that issues this incarnation's dots. Losing a disk loses the incarnation count, so each new
@@ -93,6 +106,18 @@ impl Host {
     /// Whether `node` is this node or a reachable peer.
     pub(crate) fn can_reach(&self, node: NodeId) -> bool {
         node == self.node || self.peers.reachable(node)
+    }
+
+    /// Whether all of `nodes` are reachable.
+    pub(crate) fn can_reach_all<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
+        nodes.into_iter().all(|node| self.can_reach(*node))
+    }
+
+    /// Whether hints or absorption are delivering writes that a repair of the range would send again.
+    pub(crate) fn has_backlog(&self, range: RangeId) -> bool {
+        self.signals.awaits_hints(|node| self.can_reach(node))
+            || self.signals.has_absorption_backlog()
+                && self.placement(range).is_ok_and(|it| it.has_log)
     }
 
     /// The reachability of another node.

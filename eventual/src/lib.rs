@@ -7,8 +7,9 @@
 //!
 //! | module | components | job |
 //! | --- | --- | --- |
+//! | `signals` | `Signals` | lets the background tasks wake each other |
 //! | `attempts` | `Attempts` | remembers the tags of recent writes |
-//! | `replica` | `Replica` | a node's state of one range, in the node log (WAL) and the engine |
+//! | `replica` | `Replica` | a node's state of one range and its phase, in the node log (WAL) and the engine |
 //! | `host` | `Host` | the node's identity, settings and dependencies |
 //! | `transport` | `Transport` | requests of any size to other nodes |
 //! | `retries` | `Retries` | makes the attempts of a write act as one |
@@ -37,7 +38,9 @@ mod registry;
 mod replica;
 mod request;
 mod retries;
+mod signals;
 mod succession;
+mod timing;
 mod transport;
 mod wire;
 mod write_observer;

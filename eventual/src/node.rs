@@ -16,7 +16,6 @@ use quorate_types::causal::Actor;
 use tokio::task::AbortHandle;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::hinted_handoff::HintedHandoff;
 use crate::anti_entropy::repair::Repairer;
 use crate::anti_entropy::retire_incarnations::DotCloser;
@@ -59,7 +58,6 @@ struct Components {
     reader: Arc<Reader>,
     replicator: Arc<Replicator>,
     writer: Arc<Writer>,
-    backlog: Arc<Backlog>,
     handoff: Arc<HintedHandoff>,
     repairer: Arc<Repairer>,
     closer: Arc<DotCloser>,
@@ -78,7 +76,6 @@ impl Components {
         let replicas = Arc::new(Replicas::new(host.clone(), attempts.clone()));
         let logs = Arc::new(RaftLogs::new(host.clone(), transport.clone(), attempts));
         let stats = Arc::new(ReplicationStats::default());
-        let backlog = Arc::new(Backlog::default());
         let fences =
             Arc::new(Fences::new(host.clone(), transport.clone(), replicas.clone(), logs.clone()));
         let absorber = Arc::new(Absorber::new(host.clone(), replicas.clone(), logs.clone()));
@@ -104,7 +101,6 @@ impl Components {
             transport.clone(),
             replicas.clone(),
             stats.clone(),
-            backlog.clone(),
         ));
         let repairer = Arc::new(Repairer::new(
             host.clone(),
@@ -112,7 +108,6 @@ impl Components {
             replicas.clone(),
             logs.clone(),
             stats.clone(),
-            backlog.clone(),
         ));
         let closer = Arc::new(DotCloser::new(
             host.clone(),
@@ -139,7 +134,6 @@ impl Components {
             reader,
             replicator,
             writer,
-            backlog,
             handoff,
             repairer,
             closer,

@@ -29,6 +29,7 @@ use crate::replica::hints::Hints;
 use crate::replica::log_entry::{Hint, Step, fragments};
 use crate::replica::rows::RowKeys;
 use crate::replica::tree::{HashTree, Sum, hash_of};
+use crate::signals::Signals;
 
 mod absorb_queue;
 mod append_buffer;
@@ -49,10 +50,12 @@ mod mark;
 mod open;
 mod overlay;
 mod pages;
+mod phase;
 mod planted_bugs;
 mod queries;
 pub(crate) mod rows;
 mod salvage;
+mod stall;
 mod transfer;
 pub mod tree;
 pub(crate) mod trim_pause;
@@ -68,7 +71,9 @@ pub(crate) use self::open::OpenParams;
 pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};
 pub(crate) use self::pages::ViewPage;
+pub(crate) use self::phase::{Permits, Phase, RepairRole};
 pub use self::salvage::SalvagedRange;
+pub(crate) use self::stall::{ABSORB_GRACE, Stall};
 use self::transfer::Transfer;
 pub(crate) use self::transfer::{PageOutcome, TransferTerms};
 use self::visible::VisibleWindow;
@@ -158,6 +163,7 @@ pub(crate) struct Replica {
     /// See [`Replica::has_inherited`].
     has_inherited: AtomicBool,
     attempts: Arc<Attempts>,
+    signals: Arc<Signals>,
     /// See [`Replica::mark`]. Changed only under the lock.
     mark: AtomicU64,
     /// Whether the last read that waited for the log did so in vain. The next one then asks for log tails at once.
@@ -182,6 +188,8 @@ struct State {
     filled: bool,
     /// Its range has ended.
     has_ended: bool,
+    /// See [`Replica::record_phase`].
+    recorded_phase: Phase,
     /// See [`Replica::is_copy`].
     is_copy: bool,
     /// The transfers of its rows to successor ranges.
@@ -686,6 +694,12 @@ impl Replica {
         );
         self.mirror(state, &changes);
         self.table.apply(Position { term, index }, changes);
+        if self.has_log() {
+            self.signals.absorption.notify_one();
+        }
+        if !state.hints.is_empty() {
+            self.signals.handoff.notify_one();
+        }
     }
 
     /// Applies several steps with one WAL append. `make_callback` receives the rejected steps by index, and

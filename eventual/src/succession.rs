@@ -25,12 +25,6 @@ use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::transport::Transport;
 
-/// How often to check for ranges that have ended or moved away. Deliberately out of step with other periodic
-/// tasks, because a replica cannot be removed while another task holds it.
-const CLEANUP_INTERVAL: Duration = Duration::from_millis(190);
-
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Maximum time that a leader whose own copy is complete waits for the other primaries.
 const PEERS_WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -42,12 +36,12 @@ enum PeersWait {
 }
 
 /// Starts the background task. It waits for peers and disks, so it is separate from the maintenance task that
-/// frees memory.
+/// frees memory. That one wakes it after each round that finds work, because a replica in use cannot be removed.
 pub(crate) fn start(succession: &Arc<Succession>) -> AbortHandle {
-    let weak = Arc::downgrade(succession);
+    let (weak, signals) = (Arc::downgrade(succession), succession.host.signals.clone());
     let task = tokio::spawn(async move {
         loop {
-            tokio::time::sleep(CLEANUP_INTERVAL).await;
+            signals.succession.notified().await;
             let Some(succession) = weak.upgrade() else { return };
             for replica in succession.replicas.including_ended() {
                 let range = replica.range;
@@ -128,7 +122,7 @@ impl Succession {
                 continue;
             }
             let request = Request::SplitStatus(SplitStatusRequest {});
-            let response = self.transport.request(node, range, request, STATUS_TIMEOUT).await;
+            let response = self.transport.call(node, range, request).await;
             // A node that does not respond serves no requests either.
             if matches!(response, Ok(Response::SplitStatus(status)) if !status.is_copied) {
                 return;
@@ -154,8 +148,7 @@ impl Succession {
             }
         };
         for successor in successors {
-            let open_replica = self.replicas.get_if_open(successor);
-            let synced = open_replica.map(|successor| successor.sync_all());
+            let synced = self.replicas.get_if_open(successor).map(|it| it.sync_all());
             let sync_result = match synced {
                 Some(synced) => synced.wait().await,
                 None => Ok(()),

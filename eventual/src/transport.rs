@@ -13,6 +13,7 @@ use quorate_proto::internal::{
     EventualChunk as Chunk, EventualRequest, EventualResponse, eventual_request::Request,
     eventual_response::Response,
 };
+use quorate_types::limits::DURATION_MAX;
 use quorate_types::memory::Budget;
 use quorate_types::{NodeId, RangeId, invariant};
 use tokio::time::Instant;
@@ -21,11 +22,10 @@ use tracing_mutex::parkinglot::Mutex;
 use crate::dependencies::PeerFailure;
 use crate::error::EventualError;
 use crate::host::Host;
+use crate::timing::{RESPONSE_OVERDUE, SILENCE_TIMEOUT};
 
 /// Most data in one chunk.
 const CHUNK_MAX_BYTES: usize = 2 << 20;
-/// A transfer that makes no progress for this long is dropped.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Identifies a transfer on the node that serves the request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +88,7 @@ impl Transport {
     /// Frees the transfers that their peers have abandoned.
     pub(crate) fn drop_idle(&self) {
         let transfers = &mut self.buffers.lock().transfers;
-        transfers.retain(|_, transfer| transfer.last_progress.elapsed() < IDLE_TIMEOUT);
+        transfers.retain(|_, transfer| transfer.last_progress.elapsed() < SILENCE_TIMEOUT);
     }
 
     /// Stores a chunk of a request. Returns the request once it is complete.
@@ -133,6 +133,43 @@ impl Transport {
             total_bytes: data.len() as u64,
             data: Bytes::copy_from_slice(rest.chunks(bytes).next()?),
         })
+    }
+
+    /// Sends a request of background work. It fails once the peer is unreachable, or silent for too long.
+    pub(crate) async fn call(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: Request,
+    ) -> Result<Response, PeerFailure> {
+        self.while_awaited(to, self.request(to, range, request, SILENCE_TIMEOUT), || true).await
+    }
+
+    /// Sends a part of a client's request. It waits for a slow peer while that is reachable and `is_awaited` holds.
+    pub(crate) async fn call_for_client(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: Request,
+        is_awaited: impl Fn() -> bool,
+    ) -> Result<Response, PeerFailure> {
+        self.while_awaited(to, self.request(to, range, request, DURATION_MAX), is_awaited).await
+    }
+
+    async fn while_awaited(
+        &self,
+        to: NodeId,
+        response: impl Future<Output = Result<Response, PeerFailure>>,
+        is_awaited: impl Fn() -> bool,
+    ) -> Result<Response, PeerFailure> {
+        let mut response = std::pin::pin!(response);
+        loop {
+            match tokio::time::timeout(RESPONSE_OVERDUE, &mut response).await {
+                Ok(response) => return response,
+                Err(_) if self.host.can_reach(to) && is_awaited() => {}
+                Err(_) => return Err(PeerFailure::NoResponse(to)),
+            }
+        }
     }
 
     /// Sends a request of any size and returns the whole response. `timeout` applies to each

@@ -20,8 +20,8 @@ use crate::anti_entropy::merging::hinted_dots;
 use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::replica::{Phase, Replica};
 
 /// Time for writes in flight to arrive. It avoids a repair, which is expensive under load.
 const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
@@ -29,20 +29,14 @@ const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
 impl DotCloser {
     /// Closes the foreign dots of the ranges for which this node is responsible, once for each range.
     pub(crate) async fn close_foreign_dots(&self) {
-        let is_reachable = |node: &NodeId| self.host.can_reach(*node);
-        for replica in self.replicas.active() {
+        for (replica, placement) in self.replicas.placed() {
             let range = replica.range;
-            let placement = self.host.placements.place(range);
-            let Some(placement) = placement.filter(|it| !it.ancestors.is_empty()) else {
-                continue;
-            };
-            let holders = &placement.holders;
-            let is_due = !placement.is_ending()
+            let is_due = !placement.ancestors.is_empty()
+                && replica.phase(&placement) == Phase::Serving
                 && placement.merge.is_none()
                 && !self.without_gaps.lock().contains(&range)
                 && self.is_responsible(&replica, &placement)
-                && replica.is_filled()
-                && holders.members().all(is_reachable);
+                && self.host.can_reach_all(placement.holders.members());
             if is_due && let Err(error) = self.close_issued_dots(&replica, &placement).await {
                 tracing::debug!(%range, %error, "failed to close the dots of other ranges");
             }

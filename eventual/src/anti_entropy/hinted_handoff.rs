@@ -2,25 +2,19 @@
 //! which ones it has on disk. `hints` decides when a hint may be deleted.
 
 use std::collections::BTreeSet;
-use std::mem;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use quorate_proto::internal::{
     HandOver, Stored, eventual_request::Request, eventual_response::Response, hand_over,
 };
 use quorate_types::batches::Batch;
 use quorate_types::causal::Dot;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, Task, probe};
-use tokio::task::AbortHandle;
+use quorate_types::{NodeId, RangeId, Task, probe};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::throttle;
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::RangePlacement;
@@ -29,6 +23,7 @@ use crate::host::Host;
 use crate::registry::Replicas;
 use crate::replica::log_entry::Step;
 use crate::replica::{Replica, SyncHandle};
+use crate::timing::{RESPONSE_OVERDUE, ROUND_INTERVAL, SIGNAL_TIMEOUT, SILENCE_TIMEOUT};
 use crate::transport::Transport;
 
 /// Most hints in one message.
@@ -41,36 +36,34 @@ const COMMITTED_BYTES_MAX: usize = 64 << 10;
 const COMMITTED_HINTS_MAX: usize = 8_192;
 /// Most delivered hints that one step deletes.
 const DELIVERED_HINTS_MAX: usize = 4_096;
-/// Interval at which handoff rounds start.
-const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for a primary to store one batch.
-pub(super) const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
+/// A batch of this size, or a full one, begins a backlog, for which its receiver pauses repair.
+const BACKLOG_BYTES_MIN: usize = 64 << 10;
 
-/// Starts the background handoff task. Each primary has its own rounds, so that a slow or distant one delays no other.
+/// Starts the background handoff task, which sleeps while there are no hints. Each primary has its own task until it has
+/// all of them, so that a slow or distant one delays no other.
 pub(crate) fn start(handoff: &Arc<HintedHandoff>) -> AbortHandle {
-    let weak = Arc::downgrade(handoff);
+    let (weak, signals) = (Arc::downgrade(handoff), handoff.host.signals.clone());
     let task = tokio::spawn(async move {
-        let (mut rounds, mut running) = (FuturesUnordered::new(), BTreeSet::new());
-        // These get another round even without hints, which ends their alarms.
-        let mut failed = BTreeSet::new();
-        let mut pause = pin!(sleep(HANDOFF_INTERVAL));
+        let (mut rounds, mut running) = (JoinSet::new(), BTreeSet::new());
         loop {
-            tokio::select! {
-                biased;
-                () = &mut pause => {
-                    let Some(handoff) = weak.upgrade() else { return };
-                    for node in handoff.targets().union(&mem::take(&mut failed)).copied() {
-                        if running.insert(node) {
-                            let handoff = handoff.clone();
-                            rounds.push(async move { (node, handoff.run_round(node).await) });
-                        }
-                    }
-                    pause.set(sleep(HANDOFF_INTERVAL));
+            sleep(ROUND_INTERVAL).await;
+            let Some(handoff) = weak.upgrade() else { return };
+            let mut targets = handoff.targets();
+            while let Some(Ok((node, has_failed))) = rounds.try_join_next() {
+                running.remove(&node);
+                // It gets another round even without hints, which ends its alarm.
+                if has_failed {
+                    targets.insert(node);
                 }
-                Some((node, result)) = rounds.next() => {
-                    running.remove(&node);
-                    failed.extend(result.is_err().then_some(node));
-                }
+            }
+            for node in targets.into_iter().filter(|node| running.insert(*node)) {
+                let handoff = handoff.clone();
+                rounds.spawn(async move { (node, handoff.run_round(node).await.is_err()) });
+            }
+            let is_idle = running.is_empty() && handoff.replicas.hint_bytes() == 0;
+            drop(handoff);
+            if is_idle {
+                let _ = timeout(SIGNAL_TIMEOUT, signals.handoff.notified()).await;
             }
         }
     });
@@ -83,7 +76,6 @@ pub(crate) struct HintedHandoff {
     pub(super) transport: Arc<Transport>,
     pub(super) replicas: Arc<Replicas>,
     replication_stats: Arc<ReplicationStats>,
-    backlog: Arc<Backlog>,
     /// Hints delivered since the node started.
     pub(crate) hints_handed_over: AtomicU64,
 }
@@ -94,16 +86,8 @@ impl HintedHandoff {
         transport: Arc<Transport>,
         replicas: Arc<Replicas>,
         replication_stats: Arc<ReplicationStats>,
-        backlog: Arc<Backlog>,
     ) -> HintedHandoff {
-        HintedHandoff {
-            host,
-            transport,
-            replicas,
-            replication_stats,
-            backlog,
-            hints_handed_over: AtomicU64::new(0),
-        }
+        HintedHandoff { host, transport, replicas, replication_stats, hints_handed_over: 0.into() }
     }
 
     /// The primaries that lack some of this node's hints.
@@ -121,7 +105,7 @@ impl HintedHandoff {
 
     /// Delivers the hints of all ranges to one primary, if it is reachable. Returns the first error.
     async fn run_round(&self, node: NodeId) -> Result<(), EventualError> {
-        let mut result = Ok(());
+        let (mut result, mut backlog) = (Ok(()), None);
         for replica in self.replicas.active() {
             let delivered =
                 if !self.host.can_reach(node) || !self.targets_of(&replica).contains(&node) {
@@ -129,10 +113,15 @@ impl HintedHandoff {
                 } else if node == self.host.node {
                     self.deliver_hints_locally(&replica).await
                 } else {
-                    self.deliver_hints_to(&replica, node).await
+                    self.deliver_hints_to(&replica, node, &mut backlog).await
                 };
             self.host.record_task(Task::HintedHandoff(node), replica.range, &delivered);
             result = result.and(delivered);
+        }
+        // An empty batch ends the backlog. The peer need not respond.
+        if let Some(range) = backlog {
+            let request = Request::HandOver(HandOver::default());
+            let _ = self.transport.request(node, range, request, RESPONSE_OVERDUE).await;
         }
         result
     }
@@ -154,7 +143,7 @@ impl HintedHandoff {
             let is_full = dots.len() == Batch::Hints.size(BATCH_HINTS_MAX);
             let synced = self.apply_own_hints(replica, dots)?;
             // Without the wait, a backlog would fill the WAL's queue.
-            if !is_full || !matches!(timeout(HANDOFF_TIMEOUT, synced.wait()).await, Ok(Ok(()))) {
+            if !is_full || !matches!(timeout(SILENCE_TIMEOUT, synced.wait()).await, Ok(Ok(()))) {
                 break;
             }
         }
@@ -184,8 +173,14 @@ impl HintedHandoff {
         replica.submit_step(&Step::HintsDelivered { node, dots })
     }
 
-    /// Sends hints until the node has them all, fails, or is no longer a primary.
-    async fn deliver_hints_to(&self, replica: &Replica, node: NodeId) -> Result<(), EventualError> {
+    /// Sends hints until the node has them all, fails, or is no longer a primary. `backlog`: the range of the last
+    /// batch that has announced more.
+    async fn deliver_hints_to(
+        &self,
+        replica: &Replica,
+        node: NodeId,
+        backlog: &mut Option<RangeId>,
+    ) -> Result<(), EventualError> {
         loop {
             let dots = self.next_batch(replica, node);
             let mut items = Vec::new();
@@ -205,8 +200,11 @@ impl HintedHandoff {
             if sent_dots.is_empty() {
                 return Ok(());
             }
-            let request = Request::HandOver(HandOver { items, is_from_old_copy: false });
-            match self.transport.request(node, replica.range, request, HANDOFF_TIMEOUT).await? {
+            let is_full = items.len() >= Batch::Hints.size(BATCH_HINTS_MAX);
+            let has_more = backlog.is_some() || is_full || bytes >= BACKLOG_BYTES_MIN;
+            *backlog = has_more.then_some(replica.range);
+            let request = Request::HandOver(HandOver { items, is_from_old_copy: false, has_more });
+            match self.transport.call(node, replica.range, request).await? {
                 Response::Stored(stored) if stored.primary => {}
                 _ => return Ok(()),
             }
@@ -232,13 +230,6 @@ impl HintedHandoff {
         }
         // Another coordinator failed to replicate these writes.
         self.replication_stats.record_lost(self.host.node);
-        // A full batch of small hints is a backlog too.
-        let bytes = if deliver_hints.items.len() >= Batch::Hints.size(BATCH_HINTS_MAX) {
-            BATCH_BYTES_MAX
-        } else {
-            deliver_hints.items.iter().map(|it| it.delta.len()).sum()
-        };
-        self.backlog.record_batch(bytes);
         let steps = Step::accept_each(deliver_hints.items.into_iter().map(|it| (it.key, it.delta)));
         replica.submit_steps(steps).await?;
         Ok(Response::Stored(Stored { primary }))
@@ -246,11 +237,9 @@ impl HintedHandoff {
 
     /// The best-effort hints that an unreachable primary would receive in addition to the same writes in the log.
     fn committed_backlog(&self, replica: &Replica, primaries: &[NodeId]) -> Vec<Dot> {
-        let is_unreachable =
-            |node: &NodeId| *node != self.host.node && !self.host.peers.reachable(*node);
         if replica.has_log()
             && replica.with_hints(|hints| hints.bytes() > COMMITTED_BYTES_MAX)
-            && primaries.iter().any(is_unreachable)
+            && !self.host.can_reach_all(primaries)
             && let Some((committed, _)) = self.host.committed_state.taken_in(replica.range)
         {
             return replica.with_hints(|hints| {

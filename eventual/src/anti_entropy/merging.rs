@@ -19,7 +19,6 @@
 //! Not here: the counter (`registry::shared_counters`), and what the merged range inherits (`registry::inheritance`).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_proto::internal::{StartsAsked, StartsHeld};
 use quorate_types::causal::{Actor, Clock, Dot, Dots};
@@ -30,9 +29,7 @@ use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::dependencies::{Merge, RangePlacement};
 use crate::error::EventualError;
 use crate::replica::Replica;
-
-/// Timeout for recording the old dots in the catalog.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::timing::BACKGROUND_COMMIT_TIMEOUT;
 
 /// The request that prepares a node for a merge.
 fn merge_request(merge: &Merge) -> StartsAsked {
@@ -53,10 +50,10 @@ impl DotCloser {
 
     async fn prepare_merge(&self, range: RangeId) -> Result<(), EventualError> {
         let (mut placement, replica) = (self.host.placement(range)?, self.replicas.get(range)?);
-        let is_reachable = |node: &NodeId| self.host.can_reach(*node);
-        let holders = &placement.holders;
         // A shared counter leaves gaps, so do not start unless the preparation can finish.
-        if !replica.is_filled() || !holders.members().all(is_reachable) {
+        if !replica.permits(&placement).leads
+            || !self.host.can_reach_all(placement.holders.members())
+        {
             return Ok(());
         }
         if let Some(merge) = &placement.merge
@@ -72,7 +69,7 @@ impl DotCloser {
             if received.actors().any(|(actor, _)| actor.is_link()) {
                 dots.union(&Dots::up_to(Actor::MERGE, merge.number));
             }
-            let deadline = Instant::now() + RECORD_TIMEOUT;
+            let deadline = Instant::now() + BACKGROUND_COMMIT_TIMEOUT;
             let catalog = &self.host.committed_state;
             let recorded = catalog.note_old_names(range, merge.number, &dots, deadline);
             recorded.await?;

@@ -2,7 +2,6 @@
 //! the replicas of a moved range (`repair`), closing the dots that no write will use (`retire_incarnations`), and
 //! dropping the tombstones that no write needs (`tombstones`).
 
-pub(crate) mod backlog;
 mod foreign_dots;
 pub(crate) mod hinted_handoff;
 mod inherited_dots;
@@ -29,6 +28,7 @@ use crate::host::Host;
 
 /// Starts the background repair task, which runs one comparison at a time.
 pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortHandle {
+    let signals = repairer.host.signals.clone();
     let (repairer, closer) = (Arc::downgrade(repairer), Arc::downgrade(closer));
     let task = tokio::spawn(async move {
         let (mut closed, mut advanced) = (Instant::now(), Instant::now());
@@ -48,7 +48,7 @@ pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortH
                 advanced = Instant::now();
             }
             drop((repairer, closer));
-            tokio::time::sleep(pause).await;
+            let _ = tokio::time::timeout(pause, signals.repair.notified()).await;
         }
     });
     task.abort_handle()

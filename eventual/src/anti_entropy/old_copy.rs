@@ -16,12 +16,11 @@ use quorate_types::causal::{Actor, Delta};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, probe, stable_hash};
 
-use crate::anti_entropy::hinted_handoff::{
-    BATCH_BYTES_MAX, BATCH_HINTS_MAX, HANDOFF_TIMEOUT, HintedHandoff,
-};
+use crate::anti_entropy::hinted_handoff::{BATCH_BYTES_MAX, BATCH_HINTS_MAX, HintedHandoff};
 use crate::error::EventualError;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::timing::SILENCE_TIMEOUT;
 
 /// The actor that takes the place of `actor` in one range. `former_disks` tells two restores of one snapshot apart. All
 /// old copies choose the same actor, so a write that two of them hold stays one write.
@@ -83,7 +82,11 @@ impl HintedHandoff {
             return Ok(false);
         }
         for (range, items) in batches {
-            self.store_on_majority(range, HandOver { items, is_from_old_copy: true }).await?;
+            self.store_on_majority(
+                range,
+                HandOver { items, is_from_old_copy: true, has_more: false },
+            )
+            .await?;
         }
         probe!("hints: handed off by a restored node");
         replica.submit_step(&Step::DeleteHints { dots })?.wait().await?;
@@ -98,7 +101,7 @@ impl HintedHandoff {
         let placement = self.host.placement(range)?;
         let primaries = placement.holders.primaries.iter().copied();
         let sends = primaries.filter(|node| *node != self.host.node).map(|node| {
-            self.transport.request(node, range, Request::HandOver(hints.clone()), HANDOFF_TIMEOUT)
+            self.transport.request(node, range, Request::HandOver(hints.clone()), SILENCE_TIMEOUT)
         });
         let responses = join_all(Vec::from_iter(sends)).await.into_iter();
         let responded = responses.filter(|it| matches!(it, Ok(Response::Stored(_)))).count();

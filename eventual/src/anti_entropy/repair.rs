@@ -24,20 +24,19 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Task, boxed_future, probe};
 use tokio::time::Instant;
 
-use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::repair_history::RepairHistory;
 use crate::anti_entropy::replica_moves::MoveState;
 use crate::anti_entropy::throttle;
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
-use crate::dependencies::PeerFailure;
+use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
 use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::registry::Replicas;
-use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 use crate::replica::tree::{FANOUT, SUM_BYTES, Sum, decode_sums, differing, hash_of};
-use crate::replica::trim_pause::Comparison;
+use crate::replica::trim_pause::{Comparison, ComparisonEvent};
+use crate::replica::{RepairRole, Replica, Stall};
 use crate::transport::Transport;
 
 /// Most branches requested in one message.
@@ -54,17 +53,6 @@ const EXCHANGE_BYTES_MAX: usize = 1 << 20;
 const RESPONSE_MAX_BYTES: u64 = 4 << 20;
 /// The bandwidth limit is applied each time this many bytes have been transferred.
 const THROTTLE_BYTES: usize = 64 << 10;
-/// Timeout of one repair request.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a pending request checks whether its peer is still reachable.
-const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time allowed for absorption before the overlay is repaired as well.
-const ABSORB_GRACE: Duration = Duration::from_secs(2);
-/// Extra time per overlay row on this node beyond `BACKLOG_ROWS`, up to a limit. Replicas trim absorbed rows
-/// at different times, so a repair would bring them back and grow the backlog.
-const ABSORB_GRACE_PER_ROW: Duration = Duration::from_millis(10);
-const BACKLOG_ROWS: usize = 256;
-const ABSORB_GRACE_MAX: Duration = Duration::from_secs(60);
 
 /// The result of repairing one range with one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,7 +65,7 @@ pub struct RepairResult {
     pub bytes: u64,
     /// Whether the peer's replica is filled.
     pub peer_is_filled: bool,
-    /// A periodic repair stopped early, because hinted handoff is delivering the same writes.
+    /// A periodic repair stopped early, because hinted handoff or absorption is delivering the same writes.
     pub is_paused: bool,
 }
 
@@ -88,7 +76,6 @@ pub(crate) struct Repairer {
     pub(super) replicas: Arc<Replicas>,
     logs: Arc<RaftLogs>,
     replication_stats: Arc<ReplicationStats>,
-    backlog: Arc<Backlog>,
     pub(super) history: RepairHistory,
     pub(super) move_state: MoveState,
     /// Keys that differed, since the node started.
@@ -104,7 +91,6 @@ impl Repairer {
         replicas: Arc<Replicas>,
         logs: Arc<RaftLogs>,
         replication_stats: Arc<ReplicationStats>,
-        backlog: Arc<Backlog>,
     ) -> Repairer {
         let history = RepairHistory::new(host.node, Instant::now());
         Repairer {
@@ -113,7 +99,6 @@ impl Repairer {
             replicas,
             logs,
             replication_stats,
-            backlog,
             history,
             move_state: MoveState::default(),
             keys_repaired: AtomicU64::new(0),
@@ -121,37 +106,49 @@ impl Repairer {
         }
     }
 
+    /// Runs one round of periodic repair.
     pub(super) async fn compare_all(&self) {
-        let replicas = self.replicas.active();
-        let rows: usize = replicas.iter().map(|replica| replica.overlay_rows()).sum();
-        let backlog = u32::try_from(rows.saturating_sub(BACKLOG_ROWS)).unwrap_or(u32::MAX);
-        let with_backlog = (ABSORB_GRACE + ABSORB_GRACE_PER_ROW * backlog).min(ABSORB_GRACE_MAX);
-        for replica in replicas {
-            let Ok(placement) = self.host.placement(replica.range) else {
-                continue;
-            };
-            // Repair with the nearest replicas first, so that less data comes from distant ones.
-            let mut primaries = placement.holders.primaries.clone();
-            primaries.sort_by_cached_key(|node| self.host.peers.distance(*node));
-            if placement.holders.is_primary(self.host.node) {
-                self.fill_without_source(&replica, &placement);
-                // The Raft log replicates absorbed writes, so repair only when absorption is not progressing.
-                let has_log = replica.has_log() && replica.is_filled();
-                let leader = self.host.committed_state.leader(replica.range);
-                let has_leader =
-                    leader.is_some_and(|it| it == self.host.node || self.host.peers.reachable(it));
-                let grace = if has_leader { with_backlog } else { ABSORB_GRACE };
-                if has_log && !replica.is_absorption_stalled(grace) {
-                    continue;
-                }
-                let predecessors = placement.predecessors().filter(|_| !replica.is_filled());
-                for node in primaries.iter().chain(predecessors) {
-                    if *node != self.host.node && (has_log || self.is_due(&replica, *node)) {
-                        self.compare(&replica, *node).await;
-                    }
-                }
-            } else {
-                self.repair_as_non_primary(&replica, &placement).await;
+        for (replica, placement) in self.replicas.placed() {
+            match replica.permits(&placement).repair {
+                RepairRole::None => {}
+                RepairRole::Copy | RepairRole::Fill => self.fill(&replica, &placement).await,
+                RepairRole::Compare => self.compare_if_due(&replica, &placement).await,
+                RepairRole::HandOff => self.hand_off_once(&replica, &placement).await,
+            }
+        }
+    }
+
+    /// The other primaries, the nearest first, so that less data comes from distant ones. Among equals, a leader is first.
+    pub(super) fn other_primaries(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+    ) -> Vec<NodeId> {
+        let (mut nodes, leader) =
+            (placement.holders.primaries.clone(), self.host.committed_state.leader(range));
+        nodes.retain(|node| *node != self.host.node);
+        nodes.sort_by_cached_key(|node| (self.host.peers.distance(*node), Some(*node) != leader));
+        nodes
+    }
+
+    async fn compare_if_due(&self, replica: &Arc<Replica>, placement: &RangePlacement) {
+        // The Raft log replicates absorbed writes, so repair only when absorption is not advancing.
+        let may_pause = match replica.has_log().then(|| replica.absorption_stall()) {
+            Some(None) => return,
+            Some(Some(Stall::Overdue)) => {
+                self.host.signals.awaits_hints(|it| self.host.can_reach(it))
+            }
+            Some(Some(Stall::Stopped)) | None => true,
+        };
+        for node in self.other_primaries(replica.range, placement) {
+            let is_due = replica.has_log() || self.is_due(replica, node);
+            let is_paused = is_due && self.compare(replica, node, may_pause).await;
+            // The other followers wait for the same backlog.
+            if is_paused
+                && replica.has_log()
+                && self.host.committed_state.leader(replica.range) == Some(node)
+            {
+                return;
             }
         }
     }
@@ -165,33 +162,31 @@ impl Repairer {
     /// See [`crate::EventualNode::repair_lag`].
     pub(crate) fn repair_lag(&self) -> Duration {
         let mut lag = Duration::ZERO;
-        for replica in self.replicas.active() {
-            let placement = if replica.has_log() {
-                continue;
-            } else {
-                self.host.placement(replica.range)
-            };
-            let Ok(placement) = placement else { continue };
-            if !placement.holders.is_primary(self.host.node) {
-                continue;
-            }
-            let others = placement.holders.primaries.iter();
-            for node in others.filter(|node| **node != self.host.node) {
-                let behind = self.history.behind(&replica, *node);
-                lag = lag.max(behind);
+        for (replica, placement) in self.replicas.placed() {
+            if !replica.has_log() && replica.permits(&placement).stores_rows {
+                let others = placement.holders.primaries.iter().filter(|it| **it != self.host.node);
+                lag = others
+                    .map(|node| self.history.behind(&replica, *node))
+                    .fold(lag, Duration::max);
             }
         }
         lag
     }
 
-    pub(crate) async fn compare(&self, replica: &Arc<Replica>, node: NodeId) {
+    /// Repairs with a peer if it is reachable, and records the result. Returns whether it has paused for a backlog.
+    pub(crate) async fn compare(
+        &self,
+        replica: &Arc<Replica>,
+        node: NodeId,
+        may_pause: bool,
+    ) -> bool {
         if !self.host.peers.reachable(node) {
-            return;
+            return false;
         }
         let index = replica.index();
-        let repaired = self.run_session(replica, node, replica.is_filled()).await;
+        let repaired = self.run_session(replica, node, may_pause).await;
         if repaired.as_ref().is_ok_and(|it| it.is_paused) {
-            return;
+            return true;
         }
         let equal = repaired.as_ref().is_ok_and(|repaired| repaired.equal);
         let pair = (replica.range, node);
@@ -203,6 +198,7 @@ impl Repairer {
                 tracing::debug!(range = %replica.range, peer = %node, %error, "repair failed");
             }
         }
+        false
     }
 
     /// Compares a range with a peer, and brings both to the same state.
@@ -233,7 +229,9 @@ impl Repairer {
             unthrottled_bytes: 0,
             refused: None,
         };
-        session.run().await?;
+        let result = session.run().await;
+        replica.record_comparison(Comparison::With(peer), ComparisonEvent::Ended);
+        result?;
         let done = session.result;
         metrics::counter!("quorate_repairs_total").increment(1);
         metrics::counter!("quorate_repair_keys_total").increment(done.keys);
@@ -254,9 +252,8 @@ impl Repairer {
         // A second round gives the first peers the keys that were received from later ones.
         for round in 0..2 {
             let before = done.keys;
-            let peers = placement.holders.primaries.iter();
-            for peer in peers.filter(|node| **node != self.host.node) {
-                match self.repair_with(&replica, *peer).await {
+            for peer in self.other_primaries(range, &placement) {
+                match self.repair_with(&replica, peer).await {
                     Ok(repaired) => {
                         done.keys += repaired.keys;
                         done.bytes += repaired.bytes;
@@ -336,7 +333,9 @@ impl Repairer {
             && self.record_fill_source(replica.range, peer_state)
         {
             probe!("repair: new primary filled");
-            replica.submit_step(&Step::Filled)?.wait().await?;
+            let synced = replica.submit_step(&Step::Filled)?;
+            replica.record_phase(self.host.placements.place(replica.range).as_deref());
+            synced.wait().await?;
         }
         Ok(())
     }
@@ -352,7 +351,7 @@ struct RepairSession<'a> {
     unthrottled_bytes: usize,
     /// Why the peer refused some keys. The other keys are still exchanged, but the clocks are not.
     refused: Option<EventualError>,
-    /// Whether it stops while either node receives a backlog of hints.
+    /// Whether it stops while either node has a backlog; see [`Host::has_backlog`].
     may_pause: bool,
 }
 
@@ -364,27 +363,20 @@ impl RepairSession<'_> {
     async fn call(&mut self, request: Request) -> Result<Response, EventualError> {
         let request_bytes = request.encoded_len();
         let range = self.replica.range;
-        let (repairer, peer) = (self.repairer, self.peer);
-        let mut pending =
-            std::pin::pin!(repairer.transport.request(peer, range, request, STEP_TIMEOUT));
-        // A peer that has failed must not delay the comparisons with all others.
-        let response = loop {
-            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut pending).await {
-                Ok(response) => break response?,
-                Err(_) if repairer.host.peers.reachable(peer) => {}
-                Err(_) => {
+        let response =
+            self.repairer.transport.call(self.peer, range, request).await.inspect_err(|_| {
+                if !self.repairer.host.peers.reachable(self.peer) {
                     probe!("repair: peer failed during a session");
-                    return Err(PeerFailure::NoResponse(peer).into());
                 }
-            }
-        };
+            })?;
+        self.replica.record_comparison(Comparison::With(self.peer), ComparisonEvent::Advanced);
         let has_backlog = match &response {
             Response::TreeSums(sums) => sums.has_backlog,
             Response::Joined(joined) => joined.has_backlog,
             _ => false,
         };
         self.result.is_paused |=
-            self.may_pause && (has_backlog || self.repairer.backlog.is_arriving());
+            self.may_pause && (has_backlog || self.repairer.host.has_backlog(range));
         let bytes = request_bytes + response.encoded_len();
         self.result.bytes += bytes as u64;
         self.unthrottled_bytes += bytes;
@@ -399,7 +391,7 @@ impl RepairSession<'_> {
         let generation = self.repairer.host.placement(self.replica.range)?.change.generation;
         let filled = self.replica.is_filled();
         let comparison = Comparison::With(self.peer);
-        let epoch = self.replica.begin_comparison(comparison);
+        let epoch = self.replica.record_comparison(comparison, ComparisonEvent::Began);
         // Read before the first sum: the clock must not run ahead of the compared records.
         let clock = self.replica.base();
         let request = TreeRoot {
@@ -418,7 +410,6 @@ impl RepairSession<'_> {
         });
         if sums.equal {
             self.result.equal = true;
-            self.replica.record_equal(comparison);
             let peer = PeerClock { clock: None, committed: 0, comparison, epoch, peer_state };
             return self.repairer.merge_clock(self.replica, peer).await;
         }

@@ -60,10 +60,9 @@ impl RepairHistory {
             last.round_index.replace(index).is_some_and(|before| index >= before + BUSY_ENTRIES);
         let can_wait = is_busy && !has_losses && last.ended.elapsed() < BUSY_INTERVAL;
         let is_fresh = last.equal_at == Some(index) && age < EQUAL_INTERVAL;
-        // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,
-        // because only its own comparisons count towards filling it.
+        // Of two filled replicas, the lower ID initiates first.
         let may_initiate = node > self.node || age >= INITIATOR_TIMEOUT;
-        !replica.is_filled() || may_initiate && !is_fresh && !can_wait
+        may_initiate && !is_fresh && !can_wait
     }
 
     /// Time since the last completed comparison with `node`, or zero if the replicas are known to be equal.
@@ -80,18 +79,12 @@ impl RepairHistory {
     pub(crate) fn record_comparison(&self, pair: (RangeId, NodeId), equal_at: Option<u64>) {
         let at = Instant::now();
         let mut repair_history = self.repair_history.lock();
-        let ended = match (equal_at, repair_history.get(&pair)) {
-            (Some(_), _) => at,
-            (None, Some(before)) => before.ended,
-            (None, None) => self.started,
-        };
-        let now = LastComparison {
-            at,
-            ended,
-            equal_at,
-            round_index: repair_history.get(&pair).and_then(|last| last.round_index),
-        };
-        repair_history.insert(pair, now);
+        let first = LastComparison { at, ended: self.started, equal_at, round_index: None };
+        let last = repair_history.entry(pair).or_insert(first);
+        (last.at, last.equal_at) = (at, equal_at);
+        if equal_at.is_some() {
+            last.ended = at;
+        }
     }
 
     /// Records that a comparison completed.

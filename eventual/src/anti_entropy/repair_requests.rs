@@ -15,7 +15,7 @@ use crate::error::EventualError;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 use crate::replica::tree::{LEAVES, encode_sums, hash_of};
-use crate::replica::trim_pause::Comparison;
+use crate::replica::trim_pause::{Comparison, ComparisonEvent};
 
 impl Repairer {
     /// Serves the first request of a comparison. `has_left`: the range has moved away from this node.
@@ -51,7 +51,9 @@ impl Repairer {
             epoch: merge.epoch,
             peer_state: None,
         };
-        self.merge_clock(replica, peer).await?;
+        let merged = self.merge_clock(replica, peer).await;
+        replica.record_comparison(Comparison::By(from), ComparisonEvent::Ended);
+        merged?;
         self.history.record_completed((range, from));
         let (_, committed) = self.host.committed_state.applied_and_durable(range);
         Ok(Response::Joined(Joined { primary: true, committed, ..Joined::default() }))
@@ -80,25 +82,17 @@ fn serve_root(
     check_tree_built(replica)?;
     let filled = replica.is_filled();
     // Must come before reading the clock and the sums.
-    let epoch = replica.begin_comparison(comparison);
+    let epoch = replica.record_comparison(comparison, ComparisonEvent::Began);
     let clock = replica.base();
     let (ours, branches) = replica.with_tree(|tree| (tree.root(), tree.branches()));
     let clock_hash = sum_bytes(hash_of(&clock));
     let equal = root.root == sum_bytes(ours) && root.clock_hash == clock_hash;
-    let sums = if equal {
-        replica.record_equal(comparison);
-        TreeSums { equal, filled, left, ..TreeSums::default() }
+    let mut sums = TreeSums { equal, filled, left, ..TreeSums::default() };
+    if equal {
+        replica.record_comparison(comparison, ComparisonEvent::Ended);
     } else {
-        TreeSums {
-            equal,
-            filled,
-            branches: encode_sums(&branches).into(),
-            clock,
-            epoch,
-            left,
-            has_backlog: false,
-        }
-    };
+        (sums.branches, sums.clock, sums.epoch) = (encode_sums(&branches).into(), clock, epoch);
+    }
     Ok(Response::TreeSums(sums))
 }
 

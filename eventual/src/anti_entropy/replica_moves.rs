@@ -17,8 +17,8 @@ use tracing_mutex::parkinglot::Mutex;
 use crate::anti_entropy::repair::{PeerState, Repairer};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::replica::{Phase, Replica};
 
 /// A node's in-memory state about ranges that arrive or leave.
 #[derive(Default)]
@@ -155,39 +155,34 @@ impl Repairer {
         is_complete
     }
 
-    /// Lets the only primary serve what it has, once an operator has given up the node that it replaces.
-    pub(crate) fn fill_without_source(&self, replica: &Replica, placement: &RangePlacement) {
-        if placement.change.filling == Some(self.host.node)
-            && placement.holders.primaries.len() == 1
-            && placement.leaving.is_empty()
-            && let Err(error) = replica.submit_step(&Step::Filled)
-        {
-            tracing::debug!(range = %replica.range, %error, "failed to mark the replica as filled");
+    /// Compares an unfilled replica with all its sources, because only its own comparisons count towards filling it.
+    pub(super) async fn fill(&self, replica: &Arc<Replica>, placement: &RangePlacement) {
+        let mut sources = self.other_primaries(replica.range, placement);
+        if replica.phase(placement) != Phase::Incoming {
+            // The only primary serves what it has, once an operator has given up the node that it replaces.
+            if placement.change.filling == Some(self.host.node)
+                && sources.is_empty()
+                && placement.leaving.is_empty()
+            {
+                if let Err(error) = replica.submit_step(&Step::Filled) {
+                    tracing::debug!(range = %replica.range, %error, "failed to mark the replica as filled");
+                }
+                return;
+            }
+            sources.extend(placement.predecessors().filter(|node| **node != self.host.node));
+        } else if !placement.owes_handoff(self.host.node) {
+            self.move_state.handed_off.lock().remove(&replica.range);
+        }
+        for node in sources {
+            self.compare(replica, node, replica.permits(placement).serves).await;
         }
     }
 
-    /// Repair on a node that is not a primary of the range. An incoming replica starts to fill; a former
-    /// primary hands over its data, once.
-    pub(crate) async fn repair_as_non_primary(
-        &self,
-        replica: &Arc<Replica>,
-        placement: &RangePlacement,
-    ) {
+    /// Hands off a former primary's data, unless that was done and it has not been filled again.
+    pub(super) async fn hand_off_once(&self, replica: &Arc<Replica>, placement: &RangePlacement) {
         let range = replica.range;
-        let is_leaving = placement.owes_handoff(self.host.node);
-        if !is_leaving {
-            self.move_state.handed_off.lock().remove(&range);
-        }
-        // A replica that is still filled has the rows of an earlier time on this node, and must be filled again.
-        if placement.incoming == Some(self.host.node) && !replica.is_filled() {
-            for node in &placement.holders.primaries {
-                self.compare(replica, *node).await;
-            }
-            return;
-        }
-
         let is_done = self.move_state.handed_off.lock().contains(&range);
-        if (is_leaving && !is_done || replica.is_filled())
+        if (!is_done || replica.phase(placement) == Phase::Leaving)
             && let Err(error) = self.hand_off(replica, placement).await
         {
             tracing::debug!(%range, %error, "failed to hand off moved range");
@@ -213,26 +208,21 @@ impl Repairer {
             let is_source = placement.leaving.contains(&self.host.node)
                 || placement.change.replaced == Some(self.host.node)
                     && placement.change.filling == Some(*node)
-                    && replica.is_filled();
+                    && replica.phase(placement) == Phase::Leaving;
             if is_source && !repaired.peer_is_filled {
                 return Err(EventualError::Filling(range));
             }
         }
         probe!("move: former primary handed off its rows");
         tracing::info!(%range, "handed off all data to the current primaries");
-        replica.submit_step(&Step::Left)?.wait().await?;
+        replica.leave(placement)?.wait().await?;
         self.move_state.handed_off.lock().insert(range);
         Ok(())
     }
 
     /// Removes the replica of a range that has moved away, unless it is in use.
     pub(crate) async fn remove_if_moved_away(&self, range: RangeId) {
-        let has_no_role = self.host.placement(range).is_ok_and(|placement| {
-            !placement.holders.is_primary(self.host.node)
-                && placement.incoming != Some(self.host.node)
-                && !placement.owes_handoff(self.host.node)
-        });
-        if has_no_role {
+        if self.host.placement(range).is_ok_and(|placement| !placement.has_role(self.host.node)) {
             self.move_state.handed_off.lock().remove(&range);
             self.replicas.drop_if_leftover(range).await;
         }

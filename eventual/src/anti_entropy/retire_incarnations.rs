@@ -19,7 +19,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use quorate_proto::internal::{
     StartsAsked, StartsHeld, eventual_request::Request, eventual_response::Response, starts_held,
@@ -37,15 +36,12 @@ use crate::error::EventualError;
 use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::registry::Replicas;
-use crate::replica::Replica;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
+use crate::replica::{Phase, Replica};
+use crate::timing::BACKGROUND_COMMIT_TIMEOUT;
 use crate::transport::Transport;
 
-/// Timeout for a node to report its incarnation and hints.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for committing one entry.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this many rounds of repair between one primary and all others, each has every write that any had.
 const REPAIR_ROUNDS: usize = 2;
 
@@ -100,21 +96,12 @@ impl DotCloser {
 
     /// Closes finished incarnations in all ranges for which this node is responsible.
     pub(crate) async fn close_all(&self) {
-        for replica in self.replicas.active() {
-            let Ok(placement) = self.host.placement(replica.range) else {
-                continue;
-            };
-            if !placement.holders.is_primary(self.host.node) {
-                continue;
-            }
-            let should_close = self.is_responsible(&replica, &placement);
-            if !should_close
-                || !replica.is_filled()
-                || !has_closable_dots(&self.received_dots(&replica))
+        for (replica, placement) in self.replicas.placed() {
+            if replica.permits(&placement).leads
+                && self.is_responsible(&replica, &placement)
+                && has_closable_dots(&self.received_dots(&replica))
+                && let Err(error) = self.close_incarnations(&replica, &placement).await
             {
-                continue;
-            }
-            if let Err(error) = self.close_incarnations(&replica, &placement).await {
                 tracing::debug!(range = %replica.range, %error, "failed to close incarnations");
             }
         }
@@ -122,9 +109,8 @@ impl DotCloser {
 
     /// Brings the clocks of this node's overlays up to their logs. Writes that only the log has carried leave gaps.
     pub(crate) async fn close_overlay_gaps(&self) {
-        for replica in self.replicas.active() {
-            let placement = self.host.placements.place(replica.range);
-            if placement.is_some_and(|it| it.holders.is_primary(self.host.node))
+        for (replica, placement) in self.replicas.placed() {
+            if replica.permits(&placement).stores_rows
                 && let Err(error) = self.close_rows(&replica).await
             {
                 tracing::debug!(range = %replica.range, %error, "failed to close overlay dots");
@@ -223,8 +209,7 @@ impl DotCloser {
         replica: &Arc<Replica>,
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let others = placement.holders.primaries.iter();
-        let others: Vec<NodeId> = others.copied().filter(|node| *node != self.host.node).collect();
+        let others = self.repairer.other_primaries(replica.range, placement);
         for _ in 0..REPAIR_ROUNDS {
             for node in &others {
                 if !is_planted(Bug::CloseBeforeRepair) {
@@ -269,7 +254,7 @@ impl DotCloser {
         replica: &Replica,
         proposal: Proposal,
     ) -> Result<(), EventualError> {
-        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        let deadline = Instant::now() + BACKGROUND_COMMIT_TIMEOUT;
         let committed = self.host.committed_state.decide(replica.range, proposal, deadline);
         committed.await.map(drop)
     }
@@ -284,14 +269,13 @@ impl DotCloser {
         if let Some(node) = placement.change.absent.first() {
             return Err(EventualError::Peer(format!("{node} has not finished its handoff")));
         }
-        let holders = &placement.holders;
         let mut all = Vec::new();
-        for node in holders.members().copied() {
+        for node in placement.holders.members().copied() {
             let mut report = if node == self.host.node {
-                self.incarnation_report(replica, holders.is_primary(node), request)?
+                self.incarnation_report(replica, placement, request)?
             } else {
                 let request = Request::StartsAsked(request);
-                match self.transport.request(node, replica.range, request, QUERY_TIMEOUT).await? {
+                match self.transport.call(node, replica.range, request).await? {
                     Response::StartsHeld(report) => report,
                     _ => return Err(PeerFailure::NoResponse(node).into()),
                 }
@@ -311,7 +295,7 @@ impl DotCloser {
     pub(crate) fn incarnation_report(
         &self,
         replica: &Replica,
-        primary: bool,
+        placement: &RangePlacement,
         request: StartsAsked,
     ) -> Result<StartsHeld, EventualError> {
         // Read the counter before the hints: every dot issued by then is in a hint or on the primaries.
@@ -349,7 +333,8 @@ impl DotCloser {
             count,
             hinted: hinted.collect(),
             // The leftovers of an ended range may still contain writes of this one.
-            is_leaving: !primary && replica.is_filled() || self.replicas.has_ended_replicas(),
+            is_leaving: matches!(replica.phase(placement), Phase::Leaving | Phase::Ended)
+                || self.replicas.has_ended_replicas(),
         })
     }
 }

@@ -43,12 +43,10 @@ impl DotCloser {
 
     /// Advances the horizon of each range that has something to drop.
     pub(super) async fn advance_horizons(&self) {
-        for replica in self.replicas.active() {
-            let Some(placement) = self.host.placements.place(replica.range) else { continue };
+        for (replica, placement) in self.replicas.placed() {
             if placement.policy == ConflictPolicy::LastWriteWins
-                && placement.holders.is_primary(self.host.node)
-                && replica.is_filled()
-                && placement.holders.members().all(|node| self.host.can_reach(*node))
+                && replica.permits(&placement).leads
+                && self.host.can_reach_all(placement.holders.members())
                 && let Err(error) = self.advance_horizon(&replica, &placement).await
             {
                 tracing::debug!(range = %replica.range, %error, "failed to drop tombstones");

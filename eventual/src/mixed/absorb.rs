@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,7 +23,8 @@ use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::mixed::absorb_parts::Items;
 use crate::registry::Replicas;
-use crate::replica::{Replica, TrimAction};
+use crate::replica::{ABSORB_GRACE, Replica, TrimAction};
+use crate::timing::{BACKGROUND_COMMIT_TIMEOUT, SIGNAL_TIMEOUT};
 
 /// Pause between absorption rounds.
 const ABSORB_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,21 +32,19 @@ const ABSORB_INTERVAL: Duration = Duration::from_millis(100);
 /// in one entry: without the round's base, the log must store a context for each key.
 const BUSY_ABSORB_INTERVAL: Duration = Duration::from_millis(25);
 const BUSY_KEYS_MIN: usize = 256;
-/// Timeout for committing one entry.
-const ABSORB_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most consecutive entries of one range before it yields to others.
 const ENTRIES_PER_ROUND: usize = 64;
 /// Ranges absorbed concurrently, so that a range that cannot commit delays few others.
 const CONCURRENT_RANGES_MAX: usize = 16;
 
 /// Trimming needs a flush, which costs the same for one range as for many. So all ranges trim together, after
-/// a pause of this length per range that has rows, and well before a repair would be due.
+/// a pause of this length per range that has rows.
 const TRIM_PAUSE_PER_RANGE: Duration = Duration::from_millis(50);
 const TRIM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Starts the background absorption task.
+/// Starts the background absorption task, which sleeps while the logs have everything.
 pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
-    let weak = Arc::downgrade(absorber);
+    let (weak, signals) = (Arc::downgrade(absorber), absorber.host.signals.clone());
     let task = tokio::spawn(async move {
         let (mut reported, mut trimmed) = (BTreeSet::new(), Instant::now());
         let mut pause = ABSORB_INTERVAL;
@@ -61,17 +60,25 @@ pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
             if may_start_pass {
                 trimmed = Instant::now();
             }
-            let (absorber, keys_max) = (&absorber, &AtomicUsize::new(0));
+            // The gauges are reset one round after the last row has gone.
+            let is_idle = reported.is_empty()
+                && !absorber.replicas.including_ended().iter().any(|it| it.needs_absorption());
+            let (shared, keys_max) = (&*absorber, &AtomicUsize::new(0));
             stream::iter(replicas)
                 .for_each_concurrent(CONCURRENT_RANGES_MAX, |replica| async move {
-                    let absorbed = absorber.absorb(&replica).await;
+                    let absorbed = shared.absorb(&replica).await;
                     keys_max.fetch_max(*absorbed.as_ref().unwrap_or(&0), Ordering::Relaxed);
-                    absorber.host.record_task(Task::Absorption, replica.range, &absorbed);
-                    absorber.trim(&replica, may_start_pass).await;
+                    shared.host.record_task(Task::Absorption, replica.range, &absorbed);
+                    shared.trim(&replica, may_start_pass).await;
                 })
                 .await;
             let is_busy = keys_max.load(Ordering::Relaxed) >= BUSY_KEYS_MIN;
             pause = if is_busy { BUSY_ABSORB_INTERVAL } else { ABSORB_INTERVAL };
+            signals.set_absorption_backlog(absorber.has_met_backlog.swap(false, Ordering::Relaxed));
+            drop(absorber);
+            if is_idle {
+                let _ = tokio::time::timeout(SIGNAL_TIMEOUT, signals.absorption.notified()).await;
+            }
         }
     });
     task.abort_handle()
@@ -119,11 +126,13 @@ pub(crate) struct Absorber {
     host: Arc<Host>,
     replicas: Arc<Replicas>,
     logs: Arc<RaftLogs>,
+    /// Whether the current round has committed a key that had waited for long.
+    has_met_backlog: AtomicBool,
 }
 
 impl Absorber {
     pub(crate) fn new(host: Arc<Host>, replicas: Arc<Replicas>, logs: Arc<RaftLogs>) -> Absorber {
-        Absorber { host, replicas, logs }
+        Absorber { host, replicas, logs, has_met_backlog: false.into() }
     }
 
     /// Absorbs what has changed in a range that this node leads, and returns the number of keys. Keys that
@@ -186,6 +195,11 @@ impl Absorber {
             for since in small.since.iter().chain(&large.since) {
                 lag.record(now.duration_since(*since).as_secs_f64());
             }
+            if small.since.iter().chain(&large.since).any(|since| now - *since >= ABSORB_GRACE) {
+                // A repair would queue the rows again, so the backlog would never end.
+                self.has_met_backlog.store(true, Ordering::Relaxed);
+                self.host.signals.set_absorption_backlog(true);
+            }
             let keys = small.items.len() + large.items.len();
             metrics::counter!("quorate_absorbed_keys_total").increment(keys as u64);
             absorbed += keys;
@@ -229,7 +243,7 @@ impl Absorber {
         while let Some(items) = entries.next() {
             let base = base.take_if(|_| entries.peek().is_none());
             let proposal = Proposal::Absorb { items, base };
-            let deadline = Instant::now() + ABSORB_TIMEOUT;
+            let deadline = Instant::now() + BACKGROUND_COMMIT_TIMEOUT;
             self.host.committed_state.decide(range, proposal, deadline).await?;
             metrics::counter!("quorate_absorptions_total").increment(1);
         }

@@ -33,10 +33,9 @@ use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::registry::Replicas;
 use crate::replica::Replica;
+use crate::timing::RESPONSE_OVERDUE;
 use crate::transport::Transport;
 
-/// A round continues without a primary that has not responded within this time.
-const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a shared round, because other fences queue up after it.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Fences in one round; the others wait for the next.
@@ -46,7 +45,7 @@ pub(crate) const COLLECT_INLINE_KEYS_MAX: usize = 64;
 /// Most bytes of states that one primary contributes to a shared round.
 const SHARED_MAX_BYTES: u64 = 4 << 20;
 
-/// Whether a round found anything for the log; `None`: it left out the key as too large.
+/// Whether a round found anything for the log; `None`: it left out the key as too large, or its primaries as too slow.
 type Outcome = Result<Option<bool>, EventualError>;
 
 /// Which fences share rounds.
@@ -54,7 +53,7 @@ type Outcome = Result<Option<bool>, EventualError>;
 struct LaneKey {
     range: RangeId,
     /// The only key of the lane; `None` for the lane that all keys of the range try first.
-    large_key: Option<Bytes>,
+    own_key: Option<Bytes>,
 }
 
 struct Fence {
@@ -63,30 +62,23 @@ struct Fence {
     result_sender: oneshot::Sender<Outcome>,
 }
 
-/// The fences of one lane that wait for a round.
-#[derive(Default)]
-struct Lane {
-    waiting: Vec<Fence>,
-    is_running: bool,
-}
-
 /// Waiting fences, by lane. A lane exists while a round is in flight.
 #[derive(Default)]
-struct Lanes(Mutex<BTreeMap<LaneKey, Lane>>);
+struct Lanes(Mutex<BTreeMap<LaneKey, Vec<Fence>>>);
 
 impl Lanes {
     /// Queues a fence. Returns true if the lane was idle, in which case the caller must run its rounds.
     fn enqueue(&self, lane_key: &LaneKey, fence: Fence) -> bool {
         let mut lanes = self.0.lock();
-        let lane = lanes.entry(lane_key.clone()).or_default();
-        lane.waiting.push(fence);
-        !std::mem::replace(&mut lane.is_running, true)
+        let is_idle = !lanes.contains_key(lane_key);
+        lanes.entry(lane_key.clone()).or_default().push(fence);
+        is_idle
     }
 
     /// Closes the lane if no fence waits, and returns whether it is closed.
     fn close(&self, lane_key: &LaneKey) -> bool {
         let mut lanes = self.0.lock();
-        if lanes.get(lane_key).is_some_and(|lane| lane.waiting.is_empty()) {
+        if lanes.get(lane_key).is_some_and(Vec::is_empty) {
             lanes.remove(lane_key);
         }
         !lanes.contains_key(lane_key)
@@ -96,12 +88,12 @@ impl Lanes {
     fn next(&self, lane_key: &LaneKey) -> Option<Vec<Fence>> {
         let mut lanes = self.0.lock();
         let lane = lanes.get_mut(lane_key)?;
-        if lane.waiting.is_empty() {
+        if lane.is_empty() {
             lanes.remove(lane_key);
             return None;
         }
-        let taken = lane.waiting.len().min(Batch::Replication.size(FENCES_PER_ROUND_MAX));
-        Some(lane.waiting.drain(..taken).collect())
+        let taken = lane.len().min(Batch::Replication.size(FENCES_PER_ROUND_MAX));
+        Some(lane.drain(..taken).collect())
     }
 }
 
@@ -172,17 +164,17 @@ impl Fences {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
-        let mut lane = LaneKey { range, large_key: None };
+        let mut lane = LaneKey { range, own_key: None };
         let started = Instant::now();
         loop {
             match self.wait_for_round(&lane, key, deadline).await {
                 // The round timed out to unblock later fences: retry.
                 Err(EventualError::NotCommitted { .. }) if Instant::now() < deadline => {}
                 Err(EventualError::TooFewResponses { .. })
-                    if self.replicas.await_takeover(range, started, deadline).await => {}
+                    if self.replicas.await_takeover(range, started, deadline, false).await => {}
                 Err(error) => return Err(error),
                 Ok(Some(found)) => return Ok(found),
-                Ok(None) => lane.large_key = Some(key.clone()),
+                Ok(None) => lane.own_key = Some(key.clone()),
             }
         }
     }
@@ -222,13 +214,26 @@ impl Fences {
         let Some(deadline) = fences.iter().map(|fence| fence.deadline).max() else {
             return false;
         };
-        let (deadline, max_bytes) = match lane.large_key {
+        let (deadline, max_bytes) = match lane.own_key {
             None => (deadline.min(Instant::now() + ROUND_TIMEOUT), SHARED_MAX_BYTES),
             Some(_) => (deadline, 0),
         };
         let keys: BTreeSet<Bytes> = fences.iter().map(|fence| fence.key.clone()).collect();
         let collect = Collect { keys: keys.into_iter().collect(), states_max_bytes: max_bytes };
-        let outcome = match self.collect(lane.range, &collect, deadline).await {
+        let overdue = Instant::now() + RESPONSE_OVERDUE;
+        let until = if lane.own_key.is_none() { deadline.min(overdue) } else { deadline };
+        let outcome = match self.collect(lane.range, &collect, until).await {
+            // Each key waits for slow primaries in its own rounds, until its deadline.
+            Err(EventualError::TooFewResponses { .. })
+                if lane.own_key.is_none()
+                    && Instant::now() >= overdue
+                    && self
+                        .host
+                        .placement(lane.range)
+                        .is_ok_and(|it| self.host.has_majority(&it)) =>
+            {
+                Ok(None)
+            }
             Ok(CollectedStates { mut states, omitted }) => {
                 states.retain(|key, _| !omitted.contains(key));
                 for fence in fences.extract_if(.., |fence| omitted.contains(&fence.key)) {
@@ -254,12 +259,12 @@ impl Fences {
     ) -> Result<CollectedStates, EventualError> {
         let placement = self.host.placement(range)?;
         let primaries = &placement.holders.primaries;
-        let required = if is_planted(Bug::FenceOfOne) { 1 } else { primaries.len() / 2 + 1 };
+        let required = if is_planted(Bug::FenceOfOne) { 1 } else { placement.majority() };
         let (mut collected_states, mut responded) = (CollectedStates::default(), 0);
         let mut pending = FuturesUnordered::new();
         for node in primaries.iter().filter(|node| **node != self.host.node) {
             let request = Request::Collect(collect.clone());
-            let response = self.transport.request(*node, range, request, COLLECT_TIMEOUT);
+            let response = self.transport.call_for_client(*node, range, request, || true);
             pending.push(async move { (*node, response.await) });
         }
         if primaries.contains(&self.host.node) {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_types::causal::{Actor, Dots, KeyState};
+use quorate_types::RangeId;
+use quorate_types::causal::{Actor, KeyState};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::dependencies::Proposal;
@@ -17,25 +17,19 @@ use crate::mixed::RaftLogs;
 use crate::mixed::propose::{ProposeError, differs};
 use crate::replica::Replica;
 use crate::request::{AppliedWrite, WriteRequest};
-
-/// Interval at which a waiting step checks whether its nodes are still reachable.
-pub(crate) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
+use crate::timing::RECHECK_INTERVAL;
 
 /// Maximum wait for the local committed state to be durable as far as a peer's was.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Polling interval during that wait.
-const LOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl RaftLogs {
     /// Whether the range's log can be expected to respond. An election is waited for only if no primary has
     /// failed, as after a split or a leadership transfer.
     pub(crate) fn is_reachable(&self, range: RangeId, placement: &RangePlacement) -> bool {
-        let is_reachable = |node: &NodeId| self.host.can_reach(*node);
         self.host.has_majority(placement)
             && match self.host.committed_state.leader(range) {
-                Some(leader) => is_reachable(&leader),
-                None => placement.holders.primaries.iter().all(is_reachable),
+                Some(leader) => self.host.can_reach(leader),
+                None => self.host.can_reach_all(&placement.holders.primaries),
             }
     }
 
@@ -52,7 +46,7 @@ impl RaftLogs {
     ) -> Option<T> {
         let mut step = std::pin::pin!(step);
         loop {
-            match tokio::time::timeout(REACHABILITY_INTERVAL, &mut step).await {
+            match tokio::time::timeout(RECHECK_INTERVAL, &mut step).await {
                 Ok(result) => return Some(result),
                 Err(_) if self.is_log_reachable(range) => {}
                 Err(_) => return None,
@@ -163,20 +157,13 @@ impl RaftLogs {
                 return false;
             }
             self.host.committed_state.flush(range).await;
-            tokio::time::sleep(LOG_POLL_INTERVAL).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 }
 
 /// Whether a view has tentative writes of the key that the log does not know.
 fn has_uncommitted_writes(view: &KeyState, committed: &KeyState) -> bool {
-    let tentative = view.context().actors();
-    let tentative: Dots = tentative.filter(|(actor, _)| *actor != Actor::LOG).fold(
-        Dots::new(),
-        |mut all, (actor, counters)| {
-            all.insert_all(actor, counters);
-            all
-        },
-    );
+    let tentative = view.context().without_actor(Actor::LOG);
     differs(view, committed) || !tentative.is_subset(committed.context())
 }

@@ -1,7 +1,5 @@
 //! The background task that flushes a node's replicas, builds their Merkle trees and removes expired data.
 
-use std::time::Duration;
-
 use quorate_types::Task;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
@@ -11,12 +9,11 @@ use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::error::EventualError;
 use crate::host::Host;
 use crate::node::{Components, EventualNode};
-use crate::replica::Replica;
+use crate::replica::{Phase, Replica};
+use crate::timing::ROUND_INTERVAL;
 use bytes::Bytes;
 use quorate_types::causal::{ExpiryRule, KeyState};
 
-/// Pause between maintenance rounds.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(200);
 /// Most expiry batches per replica in one round. Later rounds remove the rest.
 const EXPIRE_STEPS_MAX: usize = 16;
 
@@ -29,7 +26,7 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
     let task = tokio::spawn(async move {
         let mut next_suspect = Bytes::new();
         loop {
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            tokio::time::sleep(ROUND_INTERVAL).await;
             let Some(node) = weak.upgrade() else { return };
             node.run_maintenance(&mut next_suspect).await;
         }
@@ -46,7 +43,10 @@ impl EventualNode {
         transport.drop_idle();
         writer.forget_decided_amounts();
         self.maintain_attempts(next_suspect);
+        let mut needs_succession = false;
         for replica in replicas.including_ended() {
+            let placement = host.placements.place(replica.range);
+            needs_succession |= replica.record_phase(placement.as_deref()) != Phase::Serving;
             // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
             replica.flush_if_due();
             if host.has_ended(replica.range) {
@@ -79,6 +79,9 @@ impl EventualNode {
                     tracing::debug!(range = %replica.range, %error, "failed to check the overlay");
                 }
             }
+        }
+        if needs_succession {
+            host.signals.succession.notify_one();
         }
         let hint_bytes = replicas.refresh_hint_bytes();
         metrics::gauge!("quorate_hint_bytes").set(hint_bytes as f64);

@@ -20,6 +20,7 @@ use crate::mixed::fence::COLLECT_INLINE_KEYS_MAX;
 use crate::node::EventualNode;
 use crate::replica::hints_step;
 use crate::replica::log_entry::Step;
+use crate::replica::trim_pause::{Comparison, ComparisonEvent};
 use quorate_proto::internal::{Fetch, FetchResults, fetch_results};
 
 /// The size at which a response to shared reads is full. The remaining keys are read on their own.
@@ -71,10 +72,16 @@ impl EventualNode {
             },
             _ => request,
         };
-        let served = self.serve(from, range, request).await;
-        self.parts
-            .transport
-            .chunk_if_large(from, response_of(served.map(|it| self.parts.backlog.report_in(it))))
+        if let Some(Request::HandOver(hints)) = &request.request {
+            self.parts.host.signals.record_hints(from, hints.has_more);
+        }
+        let mut served = self.serve(from, range, request).await;
+        match &mut served {
+            Ok(Response::TreeSums(sums)) => sums.has_backlog = self.parts.host.has_backlog(range),
+            Ok(Response::Joined(joined)) => joined.has_backlog = self.parts.host.has_backlog(range),
+            _ => {}
+        }
+        self.parts.transport.chunk_if_large(from, response_of(served))
     }
 
     async fn serve(
@@ -85,12 +92,15 @@ impl EventualNode {
     ) -> Result<Response, EventualError> {
         let placement = self.parts.host.placement(range)?;
         let replica = self.parts.replicas.get(range)?;
-        let primary = placement.holders.is_primary(self.parts.host.node);
+        let primary = replica.permits(&placement).stores_rows;
         let has_left = !primary && placement.is_predecessor(self.parts.host.node);
         self.parts.replicas.request_takeover(&replica, &placement);
         let request = request
             .request
             .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
+        if matches!(request, Request::TreeLeaves(_) | Request::TreeKeys(_) | Request::Join(_)) {
+            replica.record_comparison(Comparison::By(from), ComparisonEvent::Advanced);
+        }
         match request {
             Request::Stores(stores) => self.handle_stores_async(range, stores).await,
             Request::Fetch(fetch) => Ok(Response::Fetched(
@@ -138,7 +148,7 @@ impl EventualNode {
                 Ok(Response::RepairedNow(repaired))
             }
             Request::StartsAsked(request) => {
-                let report = self.parts.closer.incarnation_report(&replica, primary, request)?;
+                let report = self.parts.closer.incarnation_report(&replica, &placement, request)?;
                 Ok(Response::StartsHeld(report))
             }
             Request::SplitStatus(_) => {
@@ -177,7 +187,7 @@ impl EventualNode {
         let memory = stores.memory || is_planted(Bug::AcknowledgeBeforeSync);
         let has_memory = self.parts.host.check_memory();
         let target = has_memory.and_then(|()| self.parts.replicas.write_target(range));
-        let (replica, primary, counts) = match target {
+        let (replica, permits) = match target {
             Ok(storing) => storing,
             Err(error) => return reply(respond(Response::Problem(error.to_string()))),
         };
@@ -186,7 +196,7 @@ impl EventualNode {
             stores.stores.iter().any(|it| it.holders_wanted > 1 && !it.keeps_overlay_mark);
         let steps = stores.stores.into_iter().map(|store| {
             let Store { key, deltas, .. } = store;
-            if primary {
+            if permits.stores_rows {
                 return Ok(Step::accept(key, deltas));
             }
             if is_planted(Bug::HintsNotStored) {
@@ -201,7 +211,7 @@ impl EventualNode {
                 problem: error.to_string(),
             });
             let refused = refused.collect();
-            let ack = Response::StoresTaken(StoresTaken { primary: counts, refused });
+            let ack = Response::StoresTaken(StoresTaken { primary: permits.acknowledges, refused });
             if memory {
                 reply(respond(ack));
                 return Box::new(|_| {});

@@ -63,7 +63,7 @@ impl EventualNode {
             return true;
         };
         let is_primary = placement.holders.is_primary(self.parts.host.node);
-        !is_primary || self.parts.replicas.get(range).is_ok_and(|r| r.is_filled())
+        !is_primary || self.parts.replicas.get(range).is_ok_and(|it| it.permits(&placement).serves)
     }
 
     /// Whether the current primaries of a range that moved away have all of this node's data.

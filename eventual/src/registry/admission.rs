@@ -1,4 +1,4 @@
-//! Whether a replica may store a write, and whether its copy counts as a primary's. Only hints have a space limit.
+//! Whether a replica may store a write. Only hints have a space limit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,40 +6,27 @@ use std::sync::atomic::Ordering;
 use quorate_types::RangeId;
 use quorate_types::memory::Budget;
 
-use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::registry::Replicas;
-use crate::replica::Replica;
 use crate::replica::hints::Hints;
+use crate::replica::{Permits, Replica};
 
 /// A size of one replica's hints.
 type Measure = fn(&Hints) -> usize;
 
 impl Replicas {
-    /// Returns the replica that stores writes of a range, whether this node is a primary, and whether its
-    /// acknowledgement counts as a primary's.
+    /// Returns the replica that stores a peer's writes of a range, and what it may do with them.
     pub(crate) fn write_target(
         &self,
         range: RangeId,
-    ) -> Result<(Arc<Replica>, bool, bool), EventualError> {
+    ) -> Result<(Arc<Replica>, Permits), EventualError> {
         let placement = self.host.placement(range)?;
-        let primary = placement.holders.is_primary(self.host.node);
         let replica = self.get(range)?;
-        if !primary {
+        let permits = replica.permits(&placement);
+        if !permits.stores_rows {
             self.check_hint_capacity(&replica)?;
         }
-        let counts_as_primary = self.counts_as_primary(&placement, &replica);
-        Ok((replica, primary, counts_as_primary))
-    }
-
-    /// Whether this node's acknowledgement counts as a primary's. While a former primary is leaving, a new
-    /// one does not count until it is filled; by then the former one knows that it must not acknowledge.
-    /// Otherwise two disjoint majorities could acknowledge writes.
-    pub(crate) fn counts_as_primary(&self, placement: &RangePlacement, replica: &Replica) -> bool {
-        let replaces_dead =
-            placement.change.filling == Some(self.host.node) && !placement.change.is_growing;
-        let is_safe = placement.leaving.is_empty() && !replaces_dead || replica.is_filled();
-        placement.holders.is_primary(self.host.node) && is_safe
+        Ok((replica, permits))
     }
 
     /// The limits on the hints of all replicas: on disk, and of their index in memory.

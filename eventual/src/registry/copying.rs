@@ -3,56 +3,37 @@
 //! Ranges that have ended go first and at full speed, because their successors do not serve on this node
 //! meanwhile. Copies of ranges that still serve leave most of the time to the range's requests.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_types::RangeId;
-use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::registry::Replicas;
 use crate::replica::{PageOutcome, Replica, TransferTerms};
+use crate::timing::RECHECK_INTERVAL;
 
 /// Most rows in a page. The range's writes wait while it is transferred.
 const PAGE_ROWS_MAX: usize = 128;
 /// While a range serves, the pause after a page is at least this multiple of the time that the page took. The
 /// engine needs about as much CPU time again to flush it.
 const PAUSE_FACTOR: u32 = 3;
-/// Pause while the WAL or the engine is behind.
-const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(10);
 /// A successor may use the engine's memory budget divided by this. The engine flushes it at the same size.
 const MEMORY_DIVISOR: usize = 4;
 
-/// The work of the background task.
-#[derive(Default)]
-pub(super) struct Copying {
-    /// The ranges that may have pages left.
-    scheduled: Mutex<BTreeSet<RangeId>>,
-    wake: Arc<Notify>,
-}
-
-impl Copying {
-    pub(super) fn schedule(&self, range: RangeId) {
-        self.scheduled.lock().insert(range);
-        self.wake.notify_one();
-    }
-}
-
 /// Starts the background task.
 pub(crate) fn start(replicas: &Arc<Replicas>) -> AbortHandle {
-    let (weak, wake) = (Arc::downgrade(replicas), replicas.copying.wake.clone());
+    let (weak, signals) = (Arc::downgrade(replicas), replicas.host.signals.clone());
     let task = tokio::spawn(async move {
         loop {
             let Some(replicas) = weak.upgrade() else { return };
             let pause = replicas.transfer_next_page();
             drop(replicas);
             match pause {
-                None => wake.notified().await,
+                None => signals.copying.notified().await,
                 Some(Duration::ZERO) => tokio::task::yield_now().await,
                 Some(pause) => tokio::time::sleep(pause).await,
             }
@@ -62,6 +43,11 @@ pub(crate) fn start(replicas: &Arc<Replicas>) -> AbortHandle {
 }
 
 impl Replicas {
+    pub(super) fn schedule_copying(&self, range: RangeId) {
+        self.copying.lock().insert(range);
+        self.host.signals.copying.notify_one();
+    }
+
     /// Rows per page. Tests lower it together with the size of an absorption entry.
     pub(super) fn page_rows(&self) -> usize {
         self.host.options.absorb_keys_max.clamp(1, PAGE_ROWS_MAX)
@@ -69,18 +55,18 @@ impl Replicas {
 
     /// Transfers one page. Returns the pause before the next one, or `None` if nothing is scheduled.
     fn transfer_next_page(&self) -> Option<Duration> {
-        let mut scheduled = Vec::from_iter(self.copying.scheduled.lock().clone());
+        let mut scheduled = Vec::from_iter(self.copying.lock().clone());
         if scheduled.is_empty() {
             return None;
         }
         if !self.host.log.is_ready() {
-            return Some(BACKPRESSURE_PAUSE);
+            return Some(RECHECK_INTERVAL);
         }
         scheduled.sort_by_cached_key(|range| self.host.placements.place(*range).is_some());
         let unflushed_bytes_max = self.host.engine.memory_bytes_max() / MEMORY_DIVISOR;
         for range in scheduled {
             // Removed first, so that a transfer that begins meanwhile schedules it again.
-            self.copying.scheduled.lock().remove(&range);
+            self.copying.lock().remove(&range);
             let Some(replica) = self.get_if_open(range) else {
                 continue;
             };
@@ -91,7 +77,7 @@ impl Replicas {
                 Ok(PageOutcome::Blocked)
             };
             if outcome.as_ref().is_ok_and(|it| *it != PageOutcome::Idle) {
-                self.copying.scheduled.lock().insert(range);
+                self.copying.lock().insert(range);
             }
             match outcome {
                 Ok(PageOutcome::Transferred { bytes, completes }) => {
@@ -115,7 +101,7 @@ impl Replicas {
                 }
             }
         }
-        Some(BACKPRESSURE_PAUSE)
+        Some(RECHECK_INTERVAL)
     }
 
     /// Begins to copy a range that is about to split, if necessary. Returns whether the copies are complete.
@@ -150,7 +136,7 @@ impl Replicas {
         }
         let has_pages = replica.has_pages();
         if has_pages {
-            self.copying.schedule(replica.range);
+            self.schedule_copying(replica.range);
         }
         Ok(!has_pages)
     }

@@ -4,22 +4,18 @@
 //! times the original work. Under a bulk load each split would leave a larger backlog for the next. So the
 //! leader waits until few rows remain, and writes are throttled while there are many.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use crate::dependencies::RangePlacement;
 use crate::registry::Replicas;
 use crate::replica::Replica;
+use crate::timing::RECHECK_INTERVAL;
 
 /// Writes wait while the overlay has more rows than this.
 const ROWS_MAX: usize = 256;
-/// Maximum time that one write waits.
-const WAIT_MAX: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Replicas {
-    /// Delays a write while a range drains, for at most half of the time until `deadline`. Without a majority
+    /// Delays a write while a range drains, for at most one step. Without a majority
     /// nothing can be absorbed, so writes do not wait.
     pub(crate) async fn await_drained(
         &self,
@@ -27,15 +23,14 @@ impl Replicas {
         placement: &RangePlacement,
         deadline: Instant,
     ) {
-        let now = Instant::now();
-        let until = now + (deadline.saturating_duration_since(now) / 2).min(WAIT_MAX);
+        let until = Instant::now() + self.host.step_timeout(placement, deadline);
         replica.set_ending(true);
         while replica.is_draining()
             && replica.overlay_rows() > ROWS_MAX
             && self.host.has_majority(placement)
             && Instant::now() < until
         {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 }

@@ -149,7 +149,7 @@ impl Replicas {
         former.complete_transfers(has_all_parents)?;
         if !ranges.iter().all(|range| former.has_passed_to(*range)) {
             probe!("split: rows inherited in the background");
-            self.copying.schedule(former.range);
+            self.schedule_copying(former.range);
             return Err(EventualError::Filling(former.range));
         }
         let terms = || (ranges.iter()).filter_map(|range| former.transfer_terms(*range));

@@ -11,7 +11,7 @@ mod inheritance;
 mod shared_counters;
 pub(crate) mod takeover;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -20,13 +20,12 @@ use quorate_types::causal::Clock;
 use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::{RangeId, invariant};
-use tokio::sync::Notify;
-use tracing_mutex::parkinglot::RwLock;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use crate::attempts::Attempts;
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::registry::copying::Copying;
 use crate::registry::departures::Departures;
 use crate::replica::rows::range_of_store;
 use crate::replica::{OpenParams, Replica, TransitBudget};
@@ -40,8 +39,8 @@ pub(crate) struct Replicas {
     /// Held while a replica is opened, inherits, or changes its counter.
     opening: DiskMutex<()>,
     departures: Departures,
-    copying: Copying,
-    takeover_demand: Arc<Notify>,
+    /// The ranges that may have pages left for their successors.
+    copying: Mutex<BTreeSet<RangeId>>,
     is_stale_disk: AtomicBool,
     /// Whether the hints of all replicas exceeded their limit at the last maintenance round.
     were_hints_full: AtomicBool,
@@ -56,8 +55,7 @@ impl Replicas {
             open: RwLock::default(),
             opening: DiskMutex::default(),
             departures: Departures::default(),
-            copying: Copying::default(),
-            takeover_demand: Arc::default(),
+            copying: Mutex::default(),
             is_stale_disk: AtomicBool::new(false),
             were_hints_full: AtomicBool::new(false),
         }
@@ -149,6 +147,7 @@ impl Replicas {
             committed_state: has_log.then(|| self.host.committed_state.clone()),
             attempts: self.attempts.clone(),
             transit_budget: self.transit_budget.clone(),
+            signals: self.host.signals.clone(),
         };
         let replica = Arc::new(Replica::open(opening, &self.host.log, &self.host.engine)?);
         // An earlier incarnation may have promised to share the counter, so assume that it did.
@@ -204,6 +203,12 @@ impl Replicas {
         let mut replicas = self.including_ended();
         replicas.retain(|replica| replica.has_inherited() && !replica.has_ended());
         replicas
+    }
+
+    /// The active replicas with their placements. Each is read when the iteration reaches it.
+    pub(crate) fn placed(&self) -> impl Iterator<Item = (Arc<Replica>, Arc<RangePlacement>)> {
+        let replicas = self.active().into_iter();
+        replicas.filter_map(|it| self.host.placements.place(it.range).map(|placed| (it, placed)))
     }
 
     /// Whether this node still has a replica of any range that has ended.

@@ -4,44 +4,32 @@
 //! Not here: when a replica counts as filled (`anti_entropy::replica_moves`), and the comparisons
 //! (`anti_entropy::takeover`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_types::{NodeId, RangeId};
-use tokio::sync::Notify;
+use quorate_types::RangeId;
 use tokio::time::{Instant, sleep};
 
 use crate::dependencies::RangePlacement;
 use crate::registry::Replicas;
-use crate::replica::Replica;
+use crate::replica::{RepairRole, Replica};
 
 /// Interval at which a request asks the primaries again, and shortest pause between rounds of comparisons.
 pub(crate) const TAKEOVER_INTERVAL: Duration = Duration::from_millis(25);
-/// Longest time that a request waits for a new primary.
+/// Longest time that a request waits for a new primary if it can fall back instead.
 pub(crate) const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Replicas {
-    fn are_reachable(&self, nodes: &[NodeId]) -> bool {
-        nodes.iter().all(|node| self.host.can_reach(*node))
-    }
-
     /// Whether the local replica is a new primary that lacks only the last comparisons.
     pub(crate) fn can_take_over(&self, replica: &Replica, placement: &RangePlacement) -> bool {
         (!placement.leaving.is_empty() || placement.change.filling == Some(self.host.node))
-            && placement.holders.is_primary(self.host.node)
-            && self.are_reachable(&placement.leaving)
-            && !replica.is_filled()
-    }
-
-    /// Notified when a request needs a new primary that is not filled yet.
-    pub(crate) fn takeover_demand(&self) -> Arc<Notify> {
-        self.takeover_demand.clone()
+            && self.host.can_reach_all(&placement.leaving)
+            && replica.permits(placement).repair == RepairRole::Fill
     }
 
     /// Starts the last comparisons if the local replica is a new primary.
     pub(crate) fn request_takeover(&self, replica: &Replica, placement: &RangePlacement) {
         if self.can_take_over(replica, placement) {
-            self.takeover_demand.notify_one();
+            self.host.signals.takeover.notify_one();
         }
     }
 
@@ -52,6 +40,7 @@ impl Replicas {
         range: RangeId,
         started: Instant,
         deadline: Instant,
+        has_fallback: bool,
     ) -> bool {
         let (Ok(placement), Ok(replica)) = (self.host.placement(range), self.get(range)) else {
             return false;
@@ -61,10 +50,10 @@ impl Replicas {
         // end of a range only from the catalog.
         let awaits_end = placement.is_ending() && !placement.holders.is_primary(self.host.node);
         let should_wait = (placement.change.is_pending || awaits_end)
-            && self.are_reachable(&placement.holders.primaries)
-            && self.are_reachable(&placement.leaving)
-            && started.elapsed() + TAKEOVER_INTERVAL
-                < TAKEOVER_WAIT_MAX.min((deadline - started) / 2);
+            && self.host.can_reach_all(&placement.holders.primaries)
+            && self.host.can_reach_all(&placement.leaving)
+            && started.elapsed() + TAKEOVER_INTERVAL < (deadline - started) / 2
+            && !(has_fallback && started.elapsed() + TAKEOVER_INTERVAL >= TAKEOVER_WAIT_MAX);
         if should_wait {
             sleep(TAKEOVER_INTERVAL).await;
         }

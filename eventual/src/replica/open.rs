@@ -42,6 +42,7 @@ pub(crate) struct OpenParams {
     pub(crate) committed_state: Option<Arc<dyn CommittedState>>,
     pub(crate) attempts: Arc<crate::attempts::Attempts>,
     pub(crate) transit_budget: Arc<TransitBudget>,
+    pub(crate) signals: Arc<crate::signals::Signals>,
 }
 
 impl Replica {
@@ -51,15 +52,7 @@ impl Replica {
         log: &NodeLog,
         engine: &Engine,
     ) -> Result<Replica, EventualError> {
-        let OpenParams {
-            range,
-            actor,
-            is_initial_member,
-            counter,
-            committed_state,
-            attempts,
-            transit_budget,
-        } = params;
+        let OpenParams { range, actor, counter, .. } = params;
         let rows = RowKeys::new(range);
         let id = store_id(range);
         let table = engine.open_range(id, rows.interval())?;
@@ -70,7 +63,7 @@ impl Replica {
         };
         let filled = match table.meta(META_FILLED)? {
             Some(filled) => filled[..] == [1],
-            None => is_initial_member,
+            None => params.is_initial_member,
         };
         let log = log.group(id);
         let mut replica = Replica {
@@ -79,11 +72,12 @@ impl Replica {
             appends: AppendBuffer::new(log.clone()),
             log,
             rows,
-            committed_state,
+            committed_state: params.committed_state,
             is_log_slow: false.into(),
             log_latency: Default::default(),
             has_inherited: AtomicBool::new(false),
-            attempts,
+            attempts: params.attempts,
+            signals: params.signals,
             mark: MARK_UNABSORBED.into(),
             hints_at_open: Dots::new(),
             state: DiskMutex::new(State {
@@ -95,6 +89,7 @@ impl Replica {
                 index: table.durable().map_or(0, |position| position.index),
                 filled,
                 has_ended: false,
+                recorded_phase: super::Phase::Opening,
                 is_copy: table.meta(META_COPY)?.is_some(),
                 transfers: Vec::new(),
                 tree: HashTree::default(),
@@ -104,7 +99,7 @@ impl Replica {
                 overlay: Overlay::default(),
                 visible: VisibleWindow::default(),
                 purged: 0,
-                in_transit: InTransit::new(transit_budget),
+                in_transit: InTransit::new(params.transit_budget),
                 mark: Default::default(),
                 copied_tail: None,
             }),

@@ -9,13 +9,14 @@ use bytes::Bytes;
 use quorate_storage::engine::{Change, ScanRequest};
 use quorate_storage::log::LogEntry;
 use quorate_types::batches::Batch;
-use quorate_types::causal::{Actor, Dot, Dots, KeyState, Record, overlay};
+use quorate_types::causal::{Dots, KeyState, Record, overlay};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use super::absorb_queue::{AbsorbQueue, QueuePosition};
 use super::drain::Drain;
-use super::trim_pause::{Comparison, TrimPause};
+use super::stall::Watched;
+use super::trim_pause::{Comparison, ComparisonEvent, TrimPause};
 use super::{Replica, State, SyncHandle, record_hash};
 use crate::error::EventualError;
 use crate::replica::log_entry::Step;
@@ -81,9 +82,6 @@ impl Row {
         if self.is_stored { Cow::Borrowed(&self.record) } else { Cow::default() }
     }
 }
-
-/// A key that has waited this long for its absorption is part of a backlog.
-const BACKLOG_AGE: Duration = Duration::from_secs(1);
 
 /// One absorption round: all keys that had changed at some moment, followed by the clock's base at that
 /// moment. If the base were proposed only when the queue is empty, a range under constant writes would never
@@ -174,24 +172,13 @@ pub(super) struct Overlay {
     /// The key at which the pass continues.
     next: Bytes,
     trim_scheduler: TrimScheduler,
-    /// An earlier snapshot, used to detect stalled absorption.
-    snapshot: Option<ProgressSnapshot>,
-    /// Whether this node has proposed a key from a backlog since that snapshot.
-    has_proposed_backlog: bool,
+    pub(super) watched: Option<Watched>,
+    /// Whether the last trim pass has failed, or found no row to trim.
+    pub(super) is_trim_stuck: bool,
     /// The number of trim steps so far.
     trims: u32,
     /// `None` unless the range is known to be about to end.
     drain: Option<Drain>,
-}
-
-/// A snapshot of an overlay's progress.
-struct ProgressSnapshot {
-    since: Instant,
-    index: u64,
-    /// The applied index of the log.
-    applied: u64,
-    /// The clock's gaps, and its dots that the log lacks.
-    gaps: Dots,
 }
 
 impl Overlay {
@@ -240,7 +227,8 @@ impl Overlay {
     fn end_pass(&mut self) {
         (self.mark, self.next) = (None, Bytes::new());
         let found = std::mem::take(&mut self.found);
-        if !found.rows.is_empty() {
+        self.is_trim_stuck = found.rows.is_empty();
+        if !self.is_trim_stuck {
             self.trim_scheduler.passed();
             self.awaiting_flush = Some(found);
         }
@@ -342,67 +330,6 @@ impl Replica {
         self.committed_state.is_some()
     }
 
-    /// Whether any row, clock gap or uncommitted dot has been unchanged for `within`, which means that absorption
-    /// alone will not clear it. Checks at most once per `within`.
-    pub(crate) fn is_absorption_stalled(&self, within: Duration) -> bool {
-        let mut guard = self.state.lock();
-        let state = &mut *guard;
-        if state.tree_build_cursor.is_some() {
-            return false;
-        }
-        let mut gaps: Dots = state
-            .clock
-            .gaps()
-            .map(|(actor, counters)| Dot::new(actor, counters.gapless() + 1))
-            .collect();
-        let snapshot = &mut state.overlay.snapshot;
-        match snapshot {
-            Some(snapshot) if snapshot.since.elapsed() < within => return false,
-            Some(_) | None => {}
-        }
-        // A dot without a row, such as one of the other half of a split, reaches the leader only through repair.
-        let log = self.committed_state.as_ref().and_then(|log| log.taken_in(self.range));
-        let applied = log.as_ref().map_or(0, |(_, index)| *index);
-        if let Some((committed, _)) = log {
-            for (actor, counters) in state.clock.dots().without(&committed).actors() {
-                if actor != Actor::LOG && !actor.is_link() {
-                    gaps.insert_all(actor, counters);
-                }
-            }
-        }
-        let now = ProgressSnapshot {
-            since: Instant::now(),
-            index: state.index,
-            applied,
-            gaps: gaps.clone(),
-        };
-        let Some(before) = snapshot.replace(now) else {
-            return false;
-        };
-        // A repair would queue the rows again, so a leader that is working off a backlog would never finish.
-        let is_progressing =
-            std::mem::take(&mut state.overlay.has_proposed_backlog) && applied > before.applied;
-        let has_rows = state.overlay.rows > 0 && !is_progressing;
-        // Release the lock, so that writers do not wait for the scan.
-        drop(guard);
-        !gaps.intersection(&before.gaps).is_empty()
-            || has_rows && self.has_row_as_old_as(before.index).unwrap_or(true)
-    }
-
-    /// Whether any row is unchanged since WAL entry `index`. Stops at the first such row.
-    fn has_row_as_old_as(&self, index: u64) -> Result<bool, EventualError> {
-        let (start, end) = self.rows.records_from(&[]);
-        let mut next = Some(start);
-        while let Some(start) = next {
-            let page = self.page(start, end.clone())?;
-            if page.rows.iter().any(|(_, row)| row.revision <= index) {
-                return Ok(true);
-            }
-            next = page.resume;
-        }
-        Ok(false)
-    }
-
     /// Whether a key has a row or a write in transit, so that the committed state on this disk may not cover it.
     pub(crate) fn has_row(&self, key: &[u8]) -> Result<bool, EventualError> {
         let state = self.state.lock();
@@ -474,17 +401,12 @@ impl Replica {
 
 /// Absorption and trimming.
 impl Replica {
-    /// Records that a repair comparison begins. Returns an epoch that changes with every restart and every
+    /// Reports the progress of a repair comparison. Returns an epoch that changes with every restart and every
     /// trim.
-    pub(crate) fn begin_comparison(&self, comparison: Comparison) -> u64 {
+    pub(crate) fn record_comparison(&self, comparison: Comparison, event: ComparisonEvent) -> u64 {
         let mut state = self.state.lock();
-        state.overlay.trim_pause.on_comparison_start(comparison);
+        state.overlay.trim_pause.record(comparison, event);
         self.epoch_of(&state)
-    }
-
-    /// Records that a comparison found no differences.
-    pub(crate) fn record_equal(&self, comparison: Comparison) {
-        self.state.lock().overlay.trim_pause.on_comparison_end(comparison, false);
     }
 
     fn epoch_of(&self, state: &State) -> u64 {
@@ -507,7 +429,9 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let were_rows_trimmed = self.epoch_of(state) != epoch;
-        state.overlay.trim_pause.on_comparison_end(comparison, were_rows_trimmed);
+        if were_rows_trimmed {
+            state.overlay.trim_pause.record(comparison, ComparisonEvent::Wasted);
+        }
         if were_rows_trimmed || state.overlay.rows > MERGE_ROWS_MAX {
             return Ok(None);
         }
@@ -539,7 +463,6 @@ impl Replica {
             let Some((key, queued_at)) = state.overlay.absorb_queue.take_before(until) else {
                 break;
             };
-            state.overlay.has_proposed_backlog |= queued_at.elapsed() >= BACKLOG_AGE;
             let row = match self.row(&key) {
                 Ok(row) => row,
                 Err(error) => {
@@ -649,7 +572,7 @@ impl Replica {
                 state.overlay.mark = Some(TrimMark { base, index, passes });
             }
         }
-        self.find_trimmable()
+        self.find_trimmable().inspect_err(|_| self.state.lock().overlay.is_trim_stuck = true)
     }
 
     /// Examines the next page of rows that are unchanged since the mark.

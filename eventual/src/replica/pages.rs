@@ -90,9 +90,7 @@ impl Replica {
         let Some(committed_state) = self.committed_state.as_ref() else {
             return Err(EventualError::NoRange(self.range));
         };
-        if !self.is_filled() {
-            return Err(EventualError::Filling(self.range));
-        }
+        self.check_filled()?;
         let request = |start, end| ScanRequest {
             start,
             end,

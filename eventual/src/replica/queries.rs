@@ -1,6 +1,7 @@
 //! Read-only queries of a replica: records, hints, pages, and the Merkle tree.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 use bytes::Bytes;
 use quorate_storage::engine::{RangeTable, ScanPage, ScanRequest, Version};
@@ -52,10 +53,7 @@ impl Replica {
     ) -> Result<KeyRead, EventualError> {
         // Read the log first, so that the state is as new.
         let wanted = self.without_logged(wanted.clone());
-        let state = self.state.lock();
-        if !state.filled {
-            return Err(EventualError::Filling(self.range));
-        }
+        let state = self.lock_filled()?;
         let mut read = self.read_key(&state, key, &wanted)?;
         // Otherwise the local replica of the log has applied those entries.
         if read.has_row {
@@ -98,7 +96,12 @@ impl Replica {
     /// # Errors
     /// As [`Replica::fetch`].
     pub(crate) fn check_filled(&self) -> Result<(), EventualError> {
-        if self.state.lock().filled { Ok(()) } else { Err(EventualError::Filling(self.range)) }
+        self.lock_filled().map(drop)
+    }
+
+    /// Locks the state for a read. The replica may have left since the caller asked for its phase.
+    fn lock_filled(&self) -> Result<impl Deref<Target = State>, EventualError> {
+        Some(self.state.lock()).filter(|it| it.filled).ok_or(EventualError::Filling(self.range))
     }
 
     /// The dots in `wanted` that this primary has not received.
@@ -106,10 +109,7 @@ impl Replica {
     /// # Errors
     /// As [`Replica::fetch`].
     pub(crate) fn missing_dots(&self, wanted: &Dots) -> Result<Dots, EventualError> {
-        let state = self.state.lock();
-        if !state.filled {
-            return Err(EventualError::Filling(self.range));
-        }
+        let state = self.lock_filled()?;
         let missing = state.in_transit.missing(wanted.without(state.clock.dots()));
         drop(state);
         Ok(self.without_logged(missing))
@@ -221,10 +221,7 @@ impl Replica {
         bytes_max: usize,
     ) -> Result<RecordsPage, EventualError> {
         let (clock, index) = {
-            let state = self.state.lock();
-            if !state.filled {
-                return Err(EventualError::Filling(self.range));
-            }
+            let state = self.lock_filled()?;
             (state.clock.clone(), state.index)
         };
         let (first, last) = self.rows.records_from(start);
@@ -252,7 +249,7 @@ impl Replica {
         Ok((states, clock.base(), resume))
     }
 
-    /// Whether it is filled, and may therefore serve as a primary.
+    /// The filled flag, for peers and successors. What a replica may do follows from [`Replica::permits`].
     pub(crate) fn is_filled(&self) -> bool {
         self.state.lock().filled
     }

@@ -39,6 +39,7 @@ impl SalvagedRange {
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
             attempts: Arc::new(Attempts::empty(log, Arc::new(NoLogs))),
+            signals: Arc::default(),
             transit_budget: super::TransitBudget::new(Default::default()),
         };
         let replica = Replica::open(params, log, engine)?;

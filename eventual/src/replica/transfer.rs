@@ -44,7 +44,7 @@ pub(crate) struct TransferTerms {
 
 /// The next part of a transfer, and the key at which it continues.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Phase {
+enum Part {
     /// Without a log: the keys that either side has.
     Records(Bytes),
     /// With a log: the successor's own rows join the committed state, before the clock grows (`clock_growth`).
@@ -66,7 +66,7 @@ pub(super) struct Transfer {
     successor: Arc<Replica>,
     keys: KeyInterval,
     terms: TransferTerms,
-    phase: Phase,
+    part: Part,
     has_rows: bool,
 }
 
@@ -87,8 +87,8 @@ struct RecordsPage {
     resume: Option<Bytes>,
 }
 
-/// The steps for one page, the bytes read for them, and the phase after them.
-type PlannedPage = (Vec<Step>, usize, Phase);
+/// The steps for one page, the bytes read for them, and the part after them.
+type PlannedPage = (Vec<Step>, usize, Part);
 
 impl RecordsPage {
     fn bytes(&self) -> usize {
@@ -99,15 +99,15 @@ impl RecordsPage {
 
 impl Transfer {
     const fn has_pages(&self) -> bool {
-        !matches!(self.phase, Phase::Ready | Phase::Done)
+        !matches!(self.part, Part::Ready | Part::Done)
     }
 
-    fn first_phase(&self) -> Phase {
+    fn first_part(&self) -> Part {
         let start = self.keys.start.clone();
         match (self.successor.has_log(), self.terms.passes_clock) {
-            (false, _) => Phase::Records(start),
-            (true, true) => Phase::Refresh(start),
-            (true, false) => Phase::Deletes(start),
+            (false, _) => Part::Records(start),
+            (true, true) => Part::Refresh(start),
+            (true, false) => Part::Deletes(start),
         }
     }
 
@@ -134,7 +134,7 @@ impl Transfer {
             Change::Delete { key, .. } => (key, None),
         };
         if let Some(key) = key_of_record(row) {
-            let is_ahead = matches!(&self.phase, Phase::Records(next) if key >= &next[..]);
+            let is_ahead = matches!(&self.part, Part::Records(next) if key >= &next[..]);
             return (self.keys.contains(key) && !is_ahead).then(|| Step::Seed {
                 key: RowKeys::key_of(row),
                 record: value.unwrap_or_else(|| Record::default().encode()),
@@ -163,6 +163,7 @@ impl Replica {
         if !state.has_ended {
             self.hint_in_transit(&mut state);
             state.has_ended = true;
+            self.record_phase_locked(&mut state, None);
             self.flush_appends();
             state.visible.wake_subscribers();
         }
@@ -195,9 +196,8 @@ impl Replica {
         }
         let transfers = &mut state.transfers;
         transfers.retain(|transfer| transfer.successor.range != successor.range);
-        let mut transfer =
-            Transfer { successor, keys, terms, phase: Phase::Ready, has_rows: false };
-        transfer.phase = transfer.first_phase();
+        let mut transfer = Transfer { successor, keys, terms, part: Part::Ready, has_rows: false };
+        transfer.part = transfer.first_part();
         transfers.push(transfer);
         Ok(())
     }
@@ -223,7 +223,7 @@ impl Replica {
 
     /// Whether the transfer to a range is complete.
     pub(crate) fn has_passed_to(&self, successor: RangeId) -> bool {
-        let is_done = |it: &Transfer| it.successor.range == successor && it.phase == Phase::Done;
+        let is_done = |it: &Transfer| it.successor.range == successor && it.part == Part::Done;
         self.state.lock().transfers.iter().any(is_done)
     }
 
@@ -234,12 +234,12 @@ impl Replica {
         invariant!(state.has_ended, "only a final clock is passed on");
         for index in 0..state.transfers.len() {
             let transfer = &state.transfers[index];
-            if transfer.phase == Phase::Ready {
+            if transfer.part == Part::Ready {
                 let terms = transfer.terms;
                 let passes_filled = terms.continues || terms.hands_off && transfer.has_rows;
                 let fills = state.filled && may_fill && passes_filled;
                 (transfer.successor).inherit(&state, terms.passes_clock, fills)?;
-                state.transfers[index].phase = Phase::Done;
+                state.transfers[index].part = Part::Done;
             }
         }
         Ok(())
@@ -252,7 +252,7 @@ impl Replica {
             let steps = steps.filter_map(|change| transfer.mirrored(self.rows, change));
             if let Err(error) = transfer.successor.receive(&Vec::from_iter(steps)) {
                 tracing::warn!(range = %self.range, %error, "failed to update the copy for a split");
-                transfer.phase = transfer.first_phase();
+                transfer.part = transfer.first_part();
             }
         }
     }
@@ -277,23 +277,23 @@ impl Replica {
         if transfer.successor.table.memory_bytes() >= unflushed_bytes_max {
             return Ok(PageOutcome::Blocked);
         }
-        let (mut steps, bytes, next) = match &transfer.phase {
-            Phase::Records(from) => self.plan_records(&state, transfer, from, rows_max)?,
-            Phase::Refresh(from) => plan_refresh(transfer, from, rows_max)?,
-            Phase::Deletes(from) | Phase::Values(from) => {
+        let (mut steps, bytes, next) = match &transfer.part {
+            Part::Records(from) => self.plan_records(&state, transfer, from, rows_max)?,
+            Part::Refresh(from) => plan_refresh(transfer, from, rows_max)?,
+            Part::Deletes(from) | Part::Values(from) => {
                 self.plan_overlay_rows(&state, transfer, from, rows_max)?
             }
-            Phase::Hints(from) => self.plan_hints(transfer, from, rows_max)?,
-            Phase::Ready | Phase::Done => return Ok(PageOutcome::Idle),
+            Part::Hints(from) => self.plan_hints(transfer, from, rows_max)?,
+            Part::Ready | Part::Done => return Ok(PageOutcome::Idle),
         };
-        let reads_rows = !matches!(transfer.phase, Phase::Refresh(_) | Phase::Hints(_));
+        let reads_rows = !matches!(transfer.part, Part::Refresh(_) | Part::Hints(_));
         if reads_rows && is_planted(Bug::SuccessorsWithoutRows) {
             steps.clear();
         }
         transfer.successor.receive(&steps)?;
         let transfer = &mut state.transfers[index];
         transfer.has_rows |= reads_rows && !steps.is_empty();
-        transfer.phase = next;
+        transfer.part = next;
         let completes = !transfer.has_pages();
         Ok(PageOutcome::Transferred { bytes, completes })
     }
@@ -328,7 +328,7 @@ impl Replica {
     ) -> Result<PlannedPage, EventualError> {
         let (end, mut steps) = (&transfer.keys.end, Vec::new());
         if state.index == 0 && !transfer.terms.copies {
-            return Ok((steps, 0, Phase::Ready));
+            return Ok((steps, 0, Part::Ready));
         }
         let ours = self.records_page(from, end, rows_max)?;
         let until = ours.resume.as_ref().unwrap_or(end);
@@ -352,8 +352,8 @@ impl Replica {
                 Step::Join { key, state }
             });
         }
-        let next = resume.cloned().map(Phase::Records);
-        let next = next.unwrap_or_else(|| Phase::Hints(self.rows.hints().0));
+        let next = resume.cloned().map(Part::Records);
+        let next = next.unwrap_or_else(|| Part::Hints(self.rows.hints().0));
         Ok((steps, ours.bytes(), next))
     }
 
@@ -365,7 +365,7 @@ impl Replica {
         rows_max: usize,
     ) -> Result<PlannedPage, EventualError> {
         let (successor, terms) = (&transfer.successor, transfer.terms);
-        let wants_deletes = matches!(transfer.phase, Phase::Deletes(_));
+        let wants_deletes = matches!(transfer.part, Part::Deletes(_));
         let page = self.records_page(from, &transfer.keys.end, rows_max)?;
         // A parent may pass on its rows repeatedly. Without committed values to seed a trimmed row with, the
         // successor's clock would mark its values as deleted.
@@ -386,10 +386,10 @@ impl Replica {
         }
         let bytes = page.bytes();
         let next = match (page.resume, wants_deletes) {
-            (Some(resume), true) => Phase::Deletes(resume),
-            (None, true) => Phase::Values(transfer.keys.start.clone()),
-            (Some(resume), false) => Phase::Values(resume),
-            (None, false) => Phase::Hints(self.rows.hints().0),
+            (Some(resume), true) => Part::Deletes(resume),
+            (None, true) => Part::Values(transfer.keys.start.clone()),
+            (Some(resume), false) => Part::Values(resume),
+            (None, false) => Part::Hints(self.rows.hints().0),
         };
         Ok((steps, bytes, next))
     }
@@ -412,7 +412,7 @@ impl Replica {
                 hints.push((dot, hint));
             }
         }
-        let next = page.resume.map_or(Phase::Ready, Phase::Hints);
+        let next = page.resume.map_or(Part::Ready, Part::Hints);
         Ok((vec![Step::StoreHints { hints }], bytes, next))
     }
 }
@@ -434,6 +434,6 @@ fn plan_refresh(
         bytes += key.len() + state.len();
         steps.push(Step::Join { key, state });
     }
-    let deletes = || Phase::Deletes(transfer.keys.start.clone());
-    Ok((steps, bytes, resume.map_or_else(deletes, Phase::Refresh)))
+    let deletes = || Part::Deletes(transfer.keys.start.clone());
+    Ok((steps, bytes, resume.map_or_else(deletes, Part::Refresh)))
 }

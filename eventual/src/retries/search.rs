@@ -19,8 +19,9 @@ use crate::attempts::{COPIES_MAX, KnownAttempt, RETENTION};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::request::{AttemptKind, Fallback, WriteRequest};
+use crate::timing::RECHECK_INTERVAL;
 
-/// Longest wait for the other nodes, in addition to the round trip to the farthest one.
+/// Longest wait for the other nodes if the write can do without them, in addition to the round trip to the farthest one.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The tolerated lateness of an attempt, and the offsets of a client's clock and of a node's.
@@ -152,13 +153,21 @@ impl Retries {
         let asked: Vec<NodeId> = nodes.iter().filter(may_ask).copied().collect();
         let farthest = asked.iter().map(|node| self.host.peers.distance(*node)).max();
         let now = Instant::now();
-        let timeout = (SEARCH_TIMEOUT + farthest.unwrap_or_default())
-            .min((request.first_deadline() - now) / 4);
+        let until = now + (request.first_deadline() - now) / 4;
+        let overdue = until.min(now + SEARCH_TIMEOUT + farthest.unwrap_or_default());
+        // Such a retry fails without all responses, so it waits for slow nodes.
+        let needs_all = matches!(request.attempt, AttemptKind::Retry(times) if times.age > RETENTION || !request.update.is_repeatable());
         let mut pending: FuturesUnordered<_> =
-            asked.into_iter().map(|node| keys.fetch_at(node, request.range, fetch)).collect();
-        let mut responses = Vec::new();
-        while let Ok(Some(fetched)) = tokio::time::timeout_at(now + timeout, pending.next()).await {
-            responses.extend(fetched);
+            asked.iter().map(|node| keys.fetch_at(*node, request.range, fetch)).collect();
+        let (mut responses, mut check_at) = (Vec::new(), overdue);
+        loop {
+            match tokio::time::timeout_at(check_at, pending.next()).await {
+                Ok(Some(fetched)) => responses.extend(fetched),
+                Err(_) if needs_all && check_at < until && self.host.can_reach_all(&asked) => {
+                    check_at = until.min(Instant::now() + RECHECK_INTERVAL);
+                }
+                Ok(None) | Err(_) => break,
+            }
         }
         responses
     }

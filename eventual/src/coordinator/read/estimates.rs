@@ -78,8 +78,7 @@ impl Reader {
         holders: &Holders,
         reads: usize,
     ) -> Option<Duration> {
-        let is_reachable = |node: &_| self.host.can_reach(*node);
-        if !holders.primaries.iter().all(is_reachable) {
+        if !self.host.can_reach_all(&holders.primaries) {
             return None;
         }
         let compute = || from_latencies(self.host.node, &self.measurements(holders), reads);

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_proto::internal::{
     Fetch, Fetched, Fetches, eventual_request::Request, eventual_response::Response,
@@ -13,10 +12,9 @@ use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::PeerFailure;
+use crate::timing::RESPONSE_OVERDUE;
 use crate::transport::Transport;
 
-/// A node that has not responded to a read within this time is treated as unreachable.
-pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most reads in one message.
 pub(crate) const FETCHES_MAX: usize = 256;
 
@@ -69,24 +67,39 @@ impl FetchQueues {
 
     async fn run(self: Arc<Self>, to: NodeId, range: RangeId) {
         while let Some((fetches, waiters)) = self.next(to, range) {
-            let request = Request::Fetches(Fetches { fetches });
-            let mut results = match self.transport.request(to, range, request, FETCH_TIMEOUT).await
-            {
-                Ok(Response::FetchResults(response)) => Ok(response.results.into_iter()),
-                Ok(_) => Err(PeerFailure::NoResponse(to)),
-                Err(failure) => Err(failure),
-            };
-            for waiter in waiters {
-                let result = match results.as_mut().map(Iterator::next) {
-                    Ok(Some(result)) if !result.problem.is_empty() => {
-                        Err(PeerFailure::Refused { node: to, problem: result.problem })
-                    }
-                    Ok(result) => Ok(result.and_then(|it| it.fetched)),
-                    Err(failure) => Err(failure.clone()),
-                };
-                // The read may have been served by another node.
-                let _ = waiter.send(result);
+            let mut exchange = Box::pin(self.clone().exchange(to, range, fetches, waiters));
+            // The next reads do not wait for a slow or lost message.
+            if tokio::time::timeout(RESPONSE_OVERDUE, &mut exchange).await.is_err() {
+                tokio::spawn(exchange);
             }
+        }
+    }
+
+    async fn exchange(
+        self: Arc<Self>,
+        to: NodeId,
+        range: RangeId,
+        fetches: Vec<Fetch>,
+        waiters: Vec<Waiter>,
+    ) {
+        let request = Request::Fetches(Fetches { fetches });
+        let is_awaited = || !waiters.iter().all(Waiter::is_closed);
+        let mut results = match self.transport.call_for_client(to, range, request, is_awaited).await
+        {
+            Ok(Response::FetchResults(response)) => Ok(response.results.into_iter()),
+            Ok(_) => Err(PeerFailure::NoResponse(to)),
+            Err(failure) => Err(failure),
+        };
+        for waiter in waiters {
+            let result = match results.as_mut().map(Iterator::next) {
+                Ok(Some(result)) if !result.problem.is_empty() => {
+                    Err(PeerFailure::Refused { node: to, problem: result.problem })
+                }
+                Ok(result) => Ok(result.and_then(|it| it.fetched)),
+                Err(failure) => Err(failure.clone()),
+            };
+            // The read may have been served by another node.
+            let _ = waiter.send(result);
         }
     }
 }

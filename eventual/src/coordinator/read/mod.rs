@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::read::estimates::Estimates;
-use crate::coordinator::read::fetches::{FETCH_TIMEOUT, FetchQueues};
+use crate::coordinator::read::fetches::FetchQueues;
 use crate::coordinator::read::latency::Latencies;
 use crate::coordinator::read::log_reads::LogRead;
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
@@ -39,18 +39,16 @@ use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
 use crate::host::Host;
 use crate::mixed::RaftLogs;
-use crate::mixed::log_steps::REACHABILITY_INTERVAL;
 use crate::quorum::Acks;
 use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 use crate::request::{Fallback, SessionRequirement};
 use crate::retries::Retries;
+use crate::timing::{RECHECK_INTERVAL, RESPONSE_OVERDUE};
 use crate::transport::Transport;
 use crate::wire::{dots_from_wire, dots_to_wire};
 
-/// Timeout of a read repair request.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most keys under read repair at the same time. Further keys are left to Merkle repair.
 const READ_REPAIRS_MAX: usize = 1_024;
 /// Initial backoff before a session read asks lagging nodes again. It doubles each time.
@@ -154,7 +152,10 @@ impl Reader {
             let may_wait =
                 lacks_primaries && !matches!(request.copies, Copies::One | Copies::Local);
             if !(may_wait
-                && self.replicas.await_takeover(request.range, started, request.deadline).await)
+                && self
+                    .replicas
+                    .await_takeover(request.range, started, request.deadline, result.is_ok())
+                    .await)
             {
                 return result;
             }
@@ -263,9 +264,8 @@ impl Reader {
             self.latencies.record(to, started.elapsed());
             return Ok(fetched);
         }
-        let timeout = FETCH_TIMEOUT + Duration::from_millis(fetch.catch_up_ms.into());
         let Response::Fetched(fetched) =
-            self.transport.request(to, range, Request::Fetch(fetch), timeout).await?
+            self.transport.call_for_client(to, range, Request::Fetch(fetch), || true).await?
         else {
             return Err(PeerFailure::NoResponse(to));
         };
@@ -281,7 +281,7 @@ impl Reader {
         fetch: Fetch,
     ) -> Result<Fetched, EventualError> {
         let (range, key) = (replica.range, &fetch.key[..]);
-        let primary = placement.holders.is_primary(self.host.node);
+        let primary = replica.permits(placement).stores_rows;
         let timeout = Duration::from_millis(fetch.catch_up_ms.into());
         let is_caught_up = primary && self.logs.catch_up_with_log(range, Some(key), timeout).await;
         if primary && fetch.with_log_tail && !is_caught_up {
@@ -482,7 +482,7 @@ impl ReadOperation {
     }
 
     async fn read_local_with_tail(&mut self) -> Result<(), EventualError> {
-        if self.is_primary && self.with_log_tail && self.replica.is_filled() {
+        if self.with_log_tail && self.replica.permits(&self.placement).serves {
             self.replica.copy_log_tail().await?;
         }
         self.read_local(false)
@@ -573,10 +573,11 @@ impl ReadOperation {
 
     /// Sends requests until `copies` nodes have responded or none is left, hedging with one more node for each that
     /// is slow or fails. A stand-in lacks most writes, so its response counts only in place of a primary that is
-    /// unreachable, has failed, or has used up three quarters of the time.
+    /// unreachable, has failed, is overdue, or has used up three quarters of the time.
     async fn gather(&mut self, copies: usize, deadline: Instant) {
         let started = Instant::now();
-        let primaries_deadline = deadline - deadline.saturating_duration_since(started) / 4;
+        let overdue = started + RESPONSE_OVERDUE + Duration::from_millis(self.catch_up_ms.into());
+        let primaries_deadline = overdue.min(deadline - (deadline - started) / 4);
         let mut hedge = deadline;
         while self.primaries() < copies {
             let has_hinted_value =
@@ -604,7 +605,7 @@ impl ReadOperation {
                 }
                 () = tokio::time::sleep_until(deadline) => return,
                 () = tokio::time::sleep_until(hedge) => {
-                    hedge = Instant::now() + self.query_next().unwrap_or(REACHABILITY_INTERVAL);
+                    hedge = Instant::now() + self.query_next().unwrap_or(RECHECK_INTERVAL);
                 }
             }
         }
@@ -624,7 +625,7 @@ impl ReadOperation {
         let best_effort_after = request.wanted.best_effort_after;
         let until = best_effort_after.map_or(request.deadline, |by| by.min(request.deadline));
         let mut pause = SESSION_BACKOFF;
-        let mut retry_at = Instant::now() + pause;
+        let (mut retry_at, mut asked_at) = (Instant::now() + pause, Instant::now());
         loop {
             let missing = self.missing();
             if missing.is_empty() {
@@ -656,6 +657,11 @@ impl ReadOperation {
                     // By now, a healthy log would have applied the session's writes.
                     self.with_log_tail |= pause == SESSION_BACKOFF_MAX;
                     Box::pin(self.read_local_with_tail()).await?;
+                    // A message may have been lost.
+                    if asked_at.elapsed() >= RESPONSE_OVERDUE {
+                        self.in_flight.clear();
+                        asked_at = Instant::now();
+                    }
                     let reachable = |node: &NodeId| self.reader.host.peers.reachable(*node);
                     let idle = self.reachable_nodes.iter().filter(|node| !self.in_flight.contains(node));
                     self.candidates = idle.copied().filter(reachable).collect();
@@ -736,7 +742,7 @@ impl ReadOperation {
                     states: vec![WireState { key, state }],
                     ..Join::default()
                 });
-                let result = reader.transport.request(node, range, request, REPAIR_TIMEOUT).await;
+                let result = reader.transport.call(node, range, request).await;
                 if let Err(error) = result {
                     tracing::debug!(%range, %error, "read repair failed");
                 }

@@ -25,11 +25,6 @@ use crate::replica::{Replica, ViewPage};
 use crate::request::{Fallback, SessionRequirement};
 use crate::wire::{dots_from_wire, dots_to_wire};
 
-/// A primary that has not returned its page by then may have just failed, so the next one is asked too.
-const PAGE_HEDGE_DELAY: Duration = Duration::from_millis(500);
-
-/// Timeout for fetching a page from a primary.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replicas that have had less time than this for a page are not reported as missing.
 const PAGE_TIME_MIN: Duration = Duration::from_millis(100);
 /// Most rows of a page.
@@ -148,7 +143,7 @@ impl Reader {
                 Err(EventualError::TooFewResponses { .. })
                     if self
                         .replicas
-                        .await_takeover(request.range, started, request.deadline)
+                        .await_takeover(request.range, started, request.deadline, false)
                         .await => {}
                 Err(EventualError::TooFewResponses { .. })
                     if request.deadline <= Instant::now().min(started + PAGE_TIME_MIN) =>
@@ -240,7 +235,8 @@ impl Reader {
     ) -> Result<PageOf, EventualError> {
         let timeout = Duration::from_millis(page.catch_up_ms.into());
         let is_caught_up = self.logs.catch_up_with_log(replica.range, None, timeout).await;
-        if page.with_log_tail && replica.is_filled() {
+        if page.with_log_tail {
+            replica.check_filled()?;
             replica.copy_log_tail().await?;
         }
         let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
@@ -332,6 +328,8 @@ async fn parts(
     copies: usize,
 ) -> Result<Vec<ReplicaPage>, EventualError> {
     let request = query.request;
+    // A primary that has not returned its page by then may have just failed, so the next one is asked too.
+    let hedge_delay = reader.host.step_timeout_max(&*reader.host.placement(request.range)?);
     let mut pending = FuturesUnordered::new();
     let mut parts: Vec<ReplicaPage> = Vec::new();
     let mut missing = request.wanted.dots.clone();
@@ -347,7 +345,7 @@ async fn parts(
             pending.push(part(reader, node, query));
         }
         tokio::select! {
-            () = tokio::time::sleep(PAGE_HEDGE_DELAY), if !candidates.is_empty() => {
+            () = tokio::time::sleep(hedge_delay), if !candidates.is_empty() => {
                 pending.extend(candidates.pop().map(|node| part(reader, node, query)));
             }
             part = pending.next() => match part {
@@ -378,10 +376,8 @@ async fn part(
 ) -> Result<ReplicaPage, EventualError> {
     let placement = reader.host.placement(request.range)?;
     // One primary that has caught up with the log is enough, and the local one is always asked.
-    let serves_locally = || {
-        placement.holders.is_primary(reader.host.node)
-            && reader.replicas.get(request.range).is_ok_and(|it| it.is_filled())
-    };
+    let serves_locally =
+        || reader.replicas.get(request.range).is_ok_and(|it| it.permits(&placement).serves);
     let must_catch_up = !with_log_tail
         && placement.overlaps_majority(request.copies)
         && (node == reader.host.node || !serves_locally());
@@ -401,7 +397,7 @@ async fn part(
         reader.serve_page(&*reader.replicas.get(request.range)?, &page).await?
     } else {
         let page_request = Request::Page(page);
-        match reader.transport.request(node, request.range, page_request, PAGE_TIMEOUT).await? {
+        match reader.transport.call_for_client(node, request.range, page_request, || true).await? {
             Response::PageOf(response) => response,
             _ => return Err(EventualError::Peer("unexpected response type".to_owned())),
         }

@@ -127,8 +127,7 @@ impl LocalWriter<'_> {
             dot: copy.applied.record.dot,
             store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
             memory: copy.memory,
-            counts_as_primary: self.is_primary
-                && writer.replicas.counts_as_primary(placement, replica),
+            counts_as_primary: replica.permits(placement).acknowledges,
             replica: replica.clone(),
             is_local_primary: self.is_primary,
             pending_sync: copy.pending_sync.take(),

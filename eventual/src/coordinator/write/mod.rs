@@ -27,7 +27,7 @@ use std::time::Duration;
 use metrics::{Counter, counter};
 use quorate_proto::internal::{Fetch, Fetched};
 use quorate_types::causal::{Dots, KeyState, Update};
-use quorate_types::{Copies, NodeId, RangeId, invariant};
+use quorate_types::{Copies, NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 
 use crate::coordinator::read::{ReadRequest, Reader};
@@ -39,7 +39,7 @@ use crate::coordinator::write::replicator::Replicator;
 use crate::coordinator::write::route::Route;
 use crate::coordinator::write::rungs::LogResult;
 use crate::coordinator::write::rungs::{
-    FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, recount,
+    FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, most_required,
 };
 use crate::coordinator::write::transit::Transit;
 use crate::dependencies::RangePlacement;
@@ -58,7 +58,7 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 /// Maximum time that a delete spends asking other replicas for the values that its session has seen.
 const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Where a write goes, according to the placement that was read last.
+/// Where a write goes, under the one placement that it is planned with.
 struct PlacedWrite {
     placement: Arc<RangePlacement>,
     replica: Arc<Replica>,
@@ -168,7 +168,13 @@ impl Writer {
         let (mut earliest, mut is_duplicate) = (Route::Batched, false);
         loop {
             let mut placed = self.place(request)?;
-            let found = self.collect(request, &mut placed, earliest, is_duplicate).await?;
+            let found = self.collect(request, &mut placed, earliest, is_duplicate).await;
+            // The write has had no effect yet. A new primary must get it, from this node or when it fills.
+            if self.is_outdated(request.range, &placed.placement) {
+                probe!("route: write restarted under a new placement");
+                continue;
+            }
+            let found = found?;
             let PlacedWrite { placement, replica, targets, rungs } = placed;
             let local = LocalWriter::new(self, request, &placement, &replica, &found);
             let stored = match found.route {
@@ -213,17 +219,16 @@ impl Writer {
             }
             rungs => rungs?,
         };
-        if !placement.holders.is_primary(self.host.node) || !self.host.peers.is_disk_confirmed() {
+        if !replica.permits(&placement).stores_rows || !self.host.peers.is_disk_confirmed() {
             self.replicas.check_hint_capacity(&replica)?;
         }
         Ok(PlacedWrite { placement, replica, targets, rungs })
     }
 
-    /// Reads the placement again after a wait. The caller must then recount the rungs.
-    fn place_again(&self, range: RangeId, placed: &mut PlacedWrite) -> Result<(), EventualError> {
-        placed.placement = self.host.placement(range)?;
-        placed.targets = self.host.targets(&placed.placement.holders);
-        Ok(())
+    /// Whether a range is now served under another placement.
+    fn is_outdated(&self, range: RangeId, placement: &RangePlacement) -> bool {
+        let current = self.host.placements.place(range);
+        current.is_some_and(|it| !std::ptr::eq(&*it, placement) && *it != *placement)
     }
 
     /// Waits until the range and the WAL take writes, and asks other nodes for what the write must replace or
@@ -256,14 +261,9 @@ impl Writer {
         if !self.host.log.is_ready() {
             request.await_disk(self.host.log.ready()).await?;
         }
-        // The primaries may have changed during these waits. A new one must get the write, here or when it fills.
-        if placement.change.is_pending || may_be_repeated {
-            self.place_again(request.range, placed)?;
-            recount(&mut placed.rungs, &placed.placement)?;
-        }
         let mut route = self.route(request, placed, &search, earliest);
         let PlacedWrite { placement, replica, rungs, .. } = &mut *placed;
-        let has_replica = placement.holders.is_primary(self.host.node) && replica.is_filled();
+        let has_replica = replica.permits(placement).serves;
         let is_changing_role = placement.change.is_pending && !has_replica;
         let mut collected = CollectedState::default();
         if route >= Route::Logged
@@ -271,8 +271,6 @@ impl Writer {
         {
             collected = Box::pin(self.collect_state(request, placement, rungs)).await?;
             known.join(&collected.state);
-            // A replica may have moved meanwhile.
-            self.place_again(request.range, placed)?;
             let is_unavailable = collected.is_behind_log && request.strong.is_empty();
             let earliest = if is_unavailable { Route::Dynamo } else { route };
             route = self.route(request, placed, &search, earliest).max(route);
@@ -285,7 +283,12 @@ impl Writer {
         {
             Box::pin(self.find_removed(request, placed, &mut known)).await?;
         }
-        let required_copies = recount(&mut placed.rungs, &placed.placement)?;
+        if may_be_repeated || collected.primaries.is_some() {
+            // The range may have ended, or a node failed, during the waits.
+            self.host.placement(request.range)?;
+            placed.targets = self.host.targets(&placed.placement.holders);
+        }
+        let required_copies = most_required(&placed.rungs);
         invariant!(
             required_copies <= 1
                 || request.seen.is_some()

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::coordinator::read::log_reads::LogRead;
 use crate::coordinator::read::{ReadOperation, ReadRequest};
 use crate::coordinator::write::Writer;
-use crate::coordinator::write::rungs::{FeasibleRung, recount};
+use crate::coordinator::write::rungs::{FeasibleRung, most_required};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::request::{Fallback, SessionRequirement, WriteRequest};
@@ -92,15 +92,17 @@ impl Writer {
     ) -> Result<CollectedState, EventualError> {
         let (range, started) = (request.range, Instant::now());
         let mut collected = self.read_primaries(request, placement, rungs).await?;
-        let mut required = recount(rungs, &*self.host.placement(range)?)?;
+        let required = most_required(rungs);
+        let has_fallback = !request.strong.is_empty() || rungs.iter().any(|rung| !rung.strict);
         while required > 1
             && !collected.has_primaries(required)
-            && self.replicas.await_takeover(range, started, request.first_deadline()).await
+            && self
+                .replicas
+                .await_takeover(range, started, request.first_deadline(), has_fallback)
+                .await
+            && !self.is_outdated(range, placement)
         {
-            let placement = self.host.placement(range)?;
-            recount(rungs, &placement)?;
-            collected = self.read_primaries(request, &placement, rungs).await?;
-            required = recount(rungs, &*self.host.placement(range)?)?;
+            collected = self.read_primaries(request, placement, rungs).await?;
         }
         let responded = collected.primaries.unwrap_or_default();
         rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
@@ -171,7 +173,7 @@ impl Writer {
         // This node has no replica, and does not know yet that the range has ended. Primaries also refuse while they start.
         if reading.refusals >= placement.holders.primaries.len()
             && !request.strong.is_empty()
-            && self.host.placement(request.range)?.is_ending()
+            && placement.is_ending()
         {
             return Err(EventualError::NoRange(request.range));
         }

@@ -13,21 +13,21 @@ use crate::coordinator::write::{PlacedWrite, Writer};
 use crate::error::EventualError;
 use crate::request::{SessionRequirement, WriteRequest};
 
-/// Whether a key has everything that an update removes.
-fn has_removed(reading: &Reading, update: &Update) -> bool {
+/// Whether a key still contains everything that an update removes.
+fn still_contains(reading: &Reading, update: &Update) -> bool {
     match (reading, update) {
         (Reading::Set(set), Update::Remove(removed)) => removed.iter().all(|it| set.contains(it)),
-        (Reading::Map(map), Update::Fields(updates)) => has_removed_fields(map, updates),
+        (Reading::Map(map), Update::Fields(updates)) => still_contains_fields(map, updates),
         (Reading::Absent, _) => false,
         _ => true,
     }
 }
 
-fn has_removed_fields(map: &BTreeMap<Bytes, Field>, updates: &[(Bytes, Update)]) -> bool {
+fn still_contains_fields(map: &BTreeMap<Bytes, Field>, updates: &[(Bytes, Update)]) -> bool {
     updates.iter().filter(|(_, update)| update.removes()).all(|(name, update)| {
         map.get(name).is_some_and(|field| match update {
             Update::Remove(removed) => removed.iter().all(|it| field.set.contains(it)),
-            Update::Fields(inner) => has_removed_fields(&field.map, inner),
+            Update::Fields(inner) => still_contains_fields(&field.map, inner),
             _ => true,
         })
     })
@@ -60,7 +60,7 @@ impl Writer {
         let found = read.await.and_then(|read| {
             known.join(&read.state);
             let reading = evaluate(placement.policy, known, self.host.peers.expiry_clock());
-            if read.partial && reading.is_ok_and(|it| !has_removed(&it, &request.update)) {
+            if read.partial && reading.is_ok_and(|it| !still_contains(&it, &request.update)) {
                 return Err(EventualError::AbsenceUnknown { range });
             }
             Ok(())
@@ -82,9 +82,9 @@ mod tests {
         let remove = |element: &'static str| Update::Remove(vec!["a".into(), element.into()]);
         let set = ["a", "b"].map(Bytes::from).into();
         let tags = Field { set, ..Field::default() };
-        assert!(has_removed(&Reading::Set(tags.set.clone()), &remove("b")));
-        assert!(!has_removed(&Reading::Set(tags.set.clone()), &remove("c")));
-        assert!(!has_removed(&Reading::Absent, &Update::Delete));
+        assert!(still_contains(&Reading::Set(tags.set.clone()), &remove("b")));
+        assert!(!still_contains(&Reading::Set(tags.set.clone()), &remove("c")));
+        assert!(!still_contains(&Reading::Absent, &Update::Delete));
 
         let map = Reading::Map([("tags".into(), tags)].into());
         let cases = [
@@ -96,7 +96,7 @@ mod tests {
         ];
         for (name, update, expected) in cases {
             let update = Update::Fields(vec![(name.into(), update)]);
-            assert_eq!(has_removed(&map, &update), expected, "{update:?}");
+            assert_eq!(still_contains(&map, &update), expected, "{update:?}");
         }
     }
 }

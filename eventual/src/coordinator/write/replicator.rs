@@ -5,7 +5,6 @@
 //! Not here: which nodes a write goes to, and when it has enough copies (`replicate`).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,28 +15,23 @@ use quorate_proto::internal::{
 use quorate_types::batches::Batch;
 use quorate_types::memory::Budget;
 use quorate_types::{NodeId, RangeId};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::coordinator::write::replicate::Replication;
 use crate::dependencies::PeerFailure;
 use crate::host::Host;
+use crate::timing::{BATCH_DELAY, RESPONSE_OVERDUE};
 use crate::transport::Transport;
 
-/// A node that has not stored a write within this time is treated as unreachable.
-const STORE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same while the node is reachable and a client waits for the write, because its disk may only be slow.
-const AWAITED_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most messages in flight per lane.
 const MESSAGES_IN_FLIGHT_MAX: usize = 16;
 /// Another message is sent without waiting if it is full, or if the previous one has been in flight for this
 /// long: the node is then distant rather than busy.
 const PIPELINE_AFTER: Duration = Duration::from_millis(10);
-/// How long a write waits for others to batch with, if its client needs no remote acknowledgement. Each
-/// message costs the receiver a sync.
-const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// The same, after a message with at least [`BUSY_STORES_MIN`] writes.
+/// Replaces [`BATCH_DELAY`] after a message with at least [`BUSY_STORES_MIN`] writes. Each message costs the receiver a
+/// sync.
 const BUSY_BATCH_DELAY: Duration = Duration::from_millis(5);
 const BUSY_STORES_MIN: usize = 8;
 /// Most writes in one message. The receiver holds the replica's lock while it applies them.
@@ -228,10 +222,10 @@ impl Replicator {
     ) {
         // A key that does not exist keeps the response small.
         let key = [&key[..], b"\0probe"].concat().into();
-        let catch_up_ms = (STORE_TIMEOUT / 2).as_millis() as u32;
+        let catch_up_ms = (RESPONSE_OVERDUE / 2).as_millis() as u32;
         let request = Request::Fetch(Fetch { key, catch_up_ms, ..Fetch::default() });
         self.replication_stats.record_sent(to, since);
-        let response = self.transport.request(to, range, request, STORE_TIMEOUT).await;
+        let response = self.transport.request(to, range, request, RESPONSE_OVERDUE).await;
         let is_applied = matches!(response, Ok(Response::Fetched(fetched)) if fetched.is_caught_up);
         self.replication_stats.record_finished(to, since, is_applied);
         if !is_applied {
@@ -254,7 +248,8 @@ impl Replicator {
             let is_busy = batch.len() >= BUSY_STORES_MIN
                 && batch.iter().all(|queued| !queued.write.is_awaited);
             let now = Instant::now();
-            let late = |it: &QueuedWrite| now - it.since >= STORE_TIMEOUT && !it.write.has_waiter();
+            let late =
+                |it: &QueuedWrite| now - it.since >= RESPONSE_OVERDUE && !it.write.has_waiter();
             let timed_out: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
             let failure = Err(PeerFailure::NotSent(lane_key.to));
             self.report_results(lane_key, timed_out, &failure).await;
@@ -277,17 +272,11 @@ impl Replicator {
     ) -> Result<StoresTaken, PeerFailure> {
         let stores = batch.iter().map(|waiting| waiting.write.store());
         let request = Request::Stores(Stores { stores: stores.collect(), memory });
-        let mut sent = pin!(self.transport.request(to, range, request, AWAITED_STORE_TIMEOUT));
-        loop {
-            if let Ok(response) = timeout(STORE_TIMEOUT, &mut sent).await {
-                let Response::StoresTaken(result) = response? else { break };
-                return Ok(result);
-            }
-            if !self.host.can_reach(to) || !batch.iter().any(|it| it.write.has_waiter()) {
-                break;
-            }
+        let is_awaited = || batch.iter().any(|it| it.write.has_waiter());
+        match self.transport.call_for_client(to, range, request, is_awaited).await? {
+            Response::StoresTaken(result) => Ok(result),
+            _ => Err(PeerFailure::NoResponse(to)),
         }
-        Err(PeerFailure::NoResponse(to))
     }
 
     /// Reports the outcome of a message to each of its writes.

@@ -87,9 +87,8 @@ impl Writer {
             && matches!(request.update, Update::Put(_) | Update::Delete)
             && !matches!(search, SearchResult::Found(_))
             && (is_first || !request.request_id.is_some_and(is_repeated))
-            && placement.holders.is_primary(self.host.node)
             && self.logs.is_reachable(request.range, placement)
-            && replica.is_filled();
+            && replica.permits(placement).serves;
         choose(self.level(request, placed, is_first), is_healthy, earliest)
     }
 

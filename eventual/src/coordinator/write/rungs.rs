@@ -112,15 +112,9 @@ pub(super) fn feasible_rungs(
     }
 }
 
-/// Adapts rungs to the current number of primaries. Returns the most copies that one of them requires.
-pub(super) fn recount(
-    rungs: &mut [FeasibleRung],
-    placement: &RangePlacement,
-) -> Result<usize, EventualError> {
-    for rung in &mut *rungs {
-        rung.required = placement.holders.required_copies(rung.copies)?;
-    }
-    Ok(rungs.iter().map(|rung| rung.required).max().unwrap_or(1))
+/// The most copies that a rung requires.
+pub(super) fn most_required(rungs: &[FeasibleRung]) -> usize {
+    rungs.iter().map(|rung| rung.required).max().unwrap_or(1)
 }
 
 impl LocalWriter<'_> {

@@ -16,12 +16,10 @@ use crate::coordinator::write::replicator::Replicator;
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::host::Host;
 use crate::mixed::RaftLogs;
-use crate::mixed::log_steps::REACHABILITY_INTERVAL;
 use crate::replica::{OutgoingWrite, Replica};
+use crate::timing::{BATCH_DELAY, RECHECK_INTERVAL};
 
-/// How long a write at `one` waits for others to share its log entry.
-const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// The pause while no such write is in transit.
+/// The pause while no write at `one` is in transit.
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
 /// A batch that is not committed within this time takes the Dynamo path, unless the log or this node is just slow.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -146,8 +144,8 @@ impl Transit {
 
 /// Sleeps in short steps, so that the time in which this node gets no CPU time mostly does not count.
 async fn sleep_while_running(time: Duration) {
-    for _ in 0..time.as_millis().div_ceil(REACHABILITY_INTERVAL.as_millis()) {
-        tokio::time::sleep(REACHABILITY_INTERVAL).await;
+    for _ in 0..time.as_millis().div_ceil(RECHECK_INTERVAL.as_millis()) {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
     }
 }
 

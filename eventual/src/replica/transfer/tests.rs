@@ -32,6 +32,7 @@ fn opener(has_log: bool) -> impl Fn(u64, bool) -> Arc<Replica> {
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
             attempts: Arc::new(crate::attempts::Attempts::empty(&log, Arc::new(NoLogs))),
+            signals: Arc::default(),
             transit_budget: TransitBudget::new(Default::default()),
         };
         let replica = Replica::open(params, &log, &engine).unwrap();
