@@ -2,8 +2,6 @@
 //!
 //! Evictions are ordinary deletes with the causal context that was read, so a concurrent write survives.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::future::try_join_all;
 use quorate_cluster::catalog::RangeView;
@@ -15,17 +13,16 @@ use quorate_proto::internal::cache_scan::Cutoff;
 use quorate_proto::internal::{CacheScan, CacheScanResult};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{KeyState, Update};
+use quorate_types::limits::TIMEOUT_DEFAULT;
 use quorate_types::{Ack, Author, Copies, RangeId, Timestamp, boxed_future, probe};
 use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
+use crate::timers::SCAN_SLICE;
 
-/// A scan returns after the page with which it reaches this duration.
-pub(crate) const SCAN_DURATION: Duration = Duration::from_millis(200);
 /// Maximum number of keys read or deleted without yielding.
 const STEP_KEYS: usize = 256;
 const STEP_MAX_BYTES: usize = 1 << 20;
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Ages are rounded down to this many significant bits.
 const AGE_PRECISION_BITS: u32 = 7;
 
@@ -78,7 +75,7 @@ impl CacheScanner {
             return Ok(result);
         }
         let (started, mut next) = (Instant::now(), Some(scan.start.clone()));
-        while started.elapsed() < SCAN_DURATION
+        while started.elapsed() < SCAN_SLICE
             && let Some(rows) = self.next_rows(range, &mut next).await?
         {
             let mut deletes = Vec::new();
@@ -120,7 +117,7 @@ impl CacheScanner {
             bytes_max: STEP_MAX_BYTES,
             copies: Copies::One,
             wanted: SessionRequirement::default(),
-            deadline: Instant::now() + STEP_TIMEOUT,
+            deadline: Instant::now() + TIMEOUT_DEFAULT,
         });
         let page = page.await?;
         *next = page.resume;
@@ -137,7 +134,7 @@ impl CacheScanner {
             copies,
             strict: true,
             ack: Ack::Memory,
-            deadline: Instant::now() + STEP_TIMEOUT,
+            deadline: Instant::now() + TIMEOUT_DEFAULT,
         };
         let request = WriteRequest {
             range,

@@ -37,6 +37,7 @@ mod secrets;
 pub mod server;
 mod state;
 mod strong;
+mod timers;
 pub mod watch;
 
 pub use access::audit_policy::{AuditPolicy, AuditSink};

@@ -18,10 +18,11 @@ use quorate_raft::RaftNode;
 use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::time::Instant;
 
-use crate::cache_scan::{CacheScanner, SCAN_DURATION};
+use crate::cache_scan::CacheScanner;
 use crate::request::errors::GatewayError;
 use crate::routing::leader::AttemptError;
 use crate::strong::StrongPath;
+use crate::timers::{RESPONSE_TIMEOUT, SCAN_SLICE};
 
 /// The minimum pause between two checks. After a long scan, the pause is `PAUSE_FACTOR` times the scan's
 /// duration.
@@ -32,8 +33,6 @@ const PAUSE_FACTOR: u32 = 4;
 const TARGET_PERCENT: u128 = 90;
 /// Maximum number of ranges that are scanned at a time.
 const CONCURRENT_SCANS_MAX: usize = 4;
-/// Timeout of one step of a scan on another node.
-const REMOTE_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The size of a range, as one of its primaries has measured it.
 struct Measurement {
@@ -174,7 +173,7 @@ impl Evictor {
         let (now, bytes_by_age) =
             unchanged.map_or((now, result.bytes_by_age), |it| (it.now, it.bytes_by_age));
         let in_transit = self.node.distances().round_trip_to(node) * steps;
-        let work = started.elapsed().saturating_sub(in_transit).min(SCAN_DURATION * steps);
+        let work = started.elapsed().saturating_sub(in_transit).min(SCAN_SLICE * steps);
         Ok(Measurement { node, changes, now, bytes_by_age, work })
     }
 
@@ -232,8 +231,7 @@ impl Evictor {
             return self.cache_scanner.scan_cache(range, scan).await;
         }
         let (step, now) = (Step::CacheScan(scan), Instant::now());
-        match self.strong.run_remote_step(node, range, &step, now, now + REMOTE_STEP_TIMEOUT).await
-        {
+        match self.strong.run_remote_step(node, range, &step, now, now + RESPONSE_TIMEOUT).await {
             Ok(Answer::CacheScanned(result)) => Ok(result),
             Ok(_) => Err(GatewayError::internal("unexpected response to a cache scan")),
             Err(AttemptError::Rejected(error)) => Err(error),

@@ -12,6 +12,7 @@ use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_raft::Group;
 use quorate_raft::machine::leases::LeaseKey;
+use quorate_types::limits::TIMEOUT_DEFAULT;
 use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
@@ -19,8 +20,6 @@ use crate::strong::StrongPath;
 
 /// The pause between two polling rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The timeout of one query and its entry. A range that does not respond is asked again in the next round.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of leases in one query, and in one log entry.
 const LEASES_PER_QUERY_MAX: usize = 1_000;
 /// Maximum number of concurrent queries.
@@ -95,7 +94,7 @@ fn collect_queries<'a>(
 
 async fn run_query(strong: &StrongPath, query: LeaseQuery<'_>) {
     let LeaseQuery { keyspace, home, group, leases } = query;
-    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT_DEFAULT;
     let deleted = strong.delete_keys_if_ended(keyspace, home, &group, &leases, deadline);
     if let Err(error) = deleted.await {
         tracing::debug!(range = %group.range_id(), ?error, "failed to delete keys of ended leases");

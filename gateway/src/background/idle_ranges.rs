@@ -10,8 +10,8 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
 
-use crate::causality::session::CATCH_UP_TIMEOUT;
 use crate::routing::Router;
+use crate::timers::CATCH_UP_TIMEOUT;
 
 /// The pause between two passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);

@@ -15,7 +15,7 @@ use quorate_proto::query::{span_to_wire, term_from_wire};
 use quorate_proto::v1;
 use quorate_raft::RaftNode;
 use quorate_types::RangeId;
-use quorate_types::limits::TERM_STORED_MAX_BYTES;
+use quorate_types::limits::{TERM_STORED_MAX_BYTES, TIMEOUT_DEFAULT};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{Term, TermSpan};
 use tokio::time::Instant;
@@ -31,8 +31,6 @@ use crate::strong::unique::{format_term, guards};
 
 /// The interval between checks of unfinished indexes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout of one step. A step that times out is retried at the next check.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of index entries per page in the search for duplicates.
 const PAGE_ENTRIES: u32 = 2_000;
 
@@ -153,7 +151,7 @@ impl IndexBuilder {
             State::Ready | State::Failed | State::Unspecified => return Ok(()),
         };
         let change = |base: &Catalog| with_state(base, index, state, &problem);
-        let deadline = Instant::now() + STEP_TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT_DEFAULT;
         change_catalog(&self.node, deadline, &keyspace.name, &change).await.map(drop)
     }
 
@@ -162,7 +160,7 @@ impl IndexBuilder {
         for range in &keyspace.ranges {
             let step = &step;
             requests.push(async move {
-                self.strong.run_step(range, step, Instant::now() + STEP_TIMEOUT).await
+                self.strong.run_step(range, step, Instant::now() + TIMEOUT_DEFAULT).await
             });
         }
         let responses = stream::iter(requests).buffer_unordered(RANGE_CONCURRENCY_MAX);
@@ -189,7 +187,7 @@ impl IndexBuilder {
         // `keys` maps full terms to keys, for the current run of terms that share the stored form `stored`.
         let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
         loop {
-            let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
+            let context = Context::new(Instant::now(), Instant::now() + TIMEOUT_DEFAULT);
             let page = self.operations.query_index(keyspace, index, &request, context).await?;
             for (row, term) in page.entries.into_iter().zip(page.terms) {
                 let Some(term) = term_from_wire(Some(term))? else {

@@ -19,13 +19,12 @@ use tokio::time::Instant;
 use crate::request::request_ids::command_without_id;
 use crate::state::attempts::DECISION_RETENTION;
 use crate::strong::StrongPath;
+use crate::timers::RESPONSE_TIMEOUT;
 
 /// The pause between two recovery passes.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The age at which a participant asks for a reservation's outcome, because its coordinator may have failed.
 const RESERVATION_AGE_MAX: Duration = Duration::from_millis(200);
-/// The timeout of one query. A range that does not respond is asked again in the next pass.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent queries.
 const CONCURRENT_QUERIES_MAX: usize = 16;
 /// Maximum number of attempts in one `Forget` entry.
@@ -70,7 +69,7 @@ async fn recover(strong: &StrongPath) {
 
 /// Asks the home range for the outcome, and applies or releases the reservation once it is decided.
 async fn resolve_reservation(strong: &StrongPath, group: &Group, reserved: ReservationInfo) {
-    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let query = Step::Ask(reserved.attempt.into());
     let verdict = match strong.run_step_for_key(&reserved.home, &query, deadline).await {
         Ok(Answer::Verdict(verdict)) => verdict,
@@ -93,7 +92,7 @@ async fn resolve_reservation(strong: &StrongPath, group: &Group, reserved: Reser
 async fn discard_decisions(strong: &StrongPath, group: &Group, now: Timestamp) {
     let cutoff = Revision(now.saturating_sub(DECISION_RETENTION).0);
     let due = group.decided_before(cutoff, Batch::Cleanup.size(FORGET_BATCH_MAX));
-    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let mut queries: Vec<BoxFuture<'_, Option<wire::Attempt>>> = Vec::new();
     for (attempt, one) in due {
         queries.push(Box::pin(async move {
@@ -112,7 +111,7 @@ async fn discard_decisions(strong: &StrongPath, group: &Group, now: Timestamp) {
 }
 
 async fn propose(strong: &StrongPath, group: &Group, operation: command::Operation) {
-    let proposed = group.propose(command_without_id(operation), Instant::now() + QUERY_TIMEOUT);
+    let proposed = group.propose(command_without_id(operation), Instant::now() + RESPONSE_TIMEOUT);
     let error = proposed.await.err().map(|error| error.to_string());
     strong.node().record_task(Task::TransactionRecovery, group.range_id(), error);
 }

@@ -8,7 +8,6 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -25,6 +24,7 @@ use tokio::time::Instant;
 use crate::causality::Causality;
 use crate::causality::session_expiry::seen_expiries;
 use crate::request::consistency;
+use crate::request::deadline::before_fallback;
 use crate::request::errors::GatewayError;
 use crate::request::errors::text::truncate_message;
 use crate::request::fields::SESSION_BEGIN;
@@ -34,9 +34,7 @@ use crate::request::session_token::{
     Binding, KeyspaceTag, MIXED_INTERVALS_MAX, RANGE_INTERVALS_KEPT, RANGE_INTERVALS_MAX,
     SeenWrites, SessionToken,
 };
-
-/// Maximum time for one replica to catch up with a session or to close a timestamp, among near nodes.
-pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::timers::{Backoff, CATCH_UP_TIMEOUT};
 
 /// The state that a read requires of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +44,6 @@ pub(crate) enum ReadRequirement {
     /// The state as of one revision.
     At(Revision),
 }
-
-/// Polling interval while waiting for a replica's log.
-pub(super) const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Most ranges whose inherited writes one request asks for at the same time.
 const LEARN_CONCURRENCY: usize = 16;
@@ -289,13 +284,12 @@ impl Session {
         (seen.to_dots().without(&unlisted), must_wait)
     }
 
-    /// The deadline for a replica to catch up.
+    /// The deadline for a replica to catch up. With `best_available`, it leaves time to serve the read anyway.
     fn catch_up_deadline(&self, deadline: Instant) -> Instant {
-        let now = Instant::now();
-        let remaining = deadline.saturating_duration_since(now);
-        // With `best_available`, leave time to serve the read anyway.
-        let allowed = if self.best_available { remaining / 2 } else { remaining };
-        now + allowed.min(CATCH_UP_TIMEOUT)
+        match self.best_available {
+            true => before_fallback(deadline, CATCH_UP_TIMEOUT),
+            false => deadline.min(Instant::now() + CATCH_UP_TIMEOUT),
+        }
     }
 
     /// The token after an access to a replica's committed state; empty if there is no session. Call it after
@@ -443,9 +437,8 @@ impl Causality {
             }
         };
         let learned = futures::stream::iter(possible).for_each_concurrent(LEARN_CONCURRENCY, learn);
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout = self.node.scaled_timeout(CATCH_UP_TIMEOUT).min(remaining / 2);
-        let _ = tokio::time::timeout(timeout, learned).await;
+        let until = before_fallback(deadline, self.node.scaled_timeout(CATCH_UP_TIMEOUT));
+        let _ = tokio::time::timeout_at(until, learned).await;
     }
 
     /// Drops the committed dots of long and widened entries. A request for several ranges would otherwise
@@ -518,13 +511,12 @@ impl Causality {
                 tracing::debug!(%range, %error, "failed to fence a session's writes");
             }
         }
+        let mut backoff = Backoff::default();
         loop {
             missing = group.uncommitted(key, &missing);
-            let retry_at = Instant::now() + COMMIT_POLL_INTERVAL;
-            if missing.is_empty() || retry_at >= until {
+            if missing.is_empty() || !backoff.wait(Some(group), until).await {
                 return missing;
             }
-            tokio::time::sleep_until(retry_at).await;
         }
     }
 }

@@ -9,10 +9,10 @@ use quorate_types::{LeaseId, Revision};
 use tokio::time::Instant;
 
 use super::Causality;
-use super::session::COMMIT_POLL_INTERVAL;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
+use crate::timers::Backoff;
 
 /// The dot of the newest value of a response that the log wrote. A leased key has no other.
 fn log_value(response: &v1::GetResponse) -> Option<Dot> {
@@ -71,19 +71,20 @@ impl Causality {
                     .range(range)
                     .is_some_and(|(_, it)| it.replicas.contains(&self.node.node_id()))
         };
+        let mut backoff = Backoff::default();
         loop {
-            match self.node.group(range) {
+            let group = self.node.group(range);
+            match &group {
                 Some(group) if group.uncommitted(Some(&key_ref.key), &dots).is_empty() => {
-                    return committed_lease(&group, key_ref, response);
+                    return committed_lease(group, key_ref, response);
                 }
                 None if !is_replica() => return Err(GatewayError::RangeMoved { range }),
                 // A node opens its groups after it has started to serve eventual reads.
                 Some(_) | None => {}
             }
-            if Instant::now() + COMMIT_POLL_INTERVAL >= deadline {
+            if !backoff.wait(group.as_deref(), deadline).await {
                 return Err(GatewayError::TimedOut);
             }
-            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
         }
     }
 }

@@ -3,8 +3,6 @@
 //!
 //! This module only waits. Replication, hinted handoff, repair and absorption move the data.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
@@ -22,15 +20,10 @@ use crate::request::errors::{GatewayError, MissingWrites};
 use crate::request::key::{KeyRef, keyspace};
 use crate::request::session_token::SeenWrites;
 use crate::request::validate;
+use crate::timers::{Backoff, CATCH_UP_TIMEOUT, PAUSE_MAX};
 
 /// Maximum number of replicas that are asked at a time.
 const CONCURRENT_POLLS_MAX: usize = 64;
-/// Maximum time that a replica waits before it reports the writes it lacks.
-const LOCAL_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Interval at which a replica rechecks its state.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Pause before a replica that did not confirm is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The awaited writes of one range.
 struct RangeWrites<'a> {
@@ -186,22 +179,23 @@ impl EventualPath {
         request: &v1::AwaitConvergedRequest,
         deadline: Instant,
     ) -> Result<(NodeId, RangeId, Revision), MissingWrites> {
-        let range = writes.range.id;
+        let (range, mut backoff) = (writes.range.id, Backoff::default());
         loop {
-            let until = deadline.min(Instant::now() + self.node.scaled_timeout(LOCAL_WAIT_MAX));
+            let until = deadline.min(Instant::now() + self.node.scaled_timeout(CATCH_UP_TIMEOUT));
             let result = if node == self.node.node_id() {
                 let local = self.await_all_local(awaited, std::iter::once(writes), until);
                 local.await.map_err(|error| error.to_string())
             } else {
                 self.poll_remote_replica(node, range, request, until).await
             };
-            let retry_at = Instant::now() + RETRY_PAUSE;
-            match result {
+            let description = match result {
                 Ok(revision) => return Ok((node, range, revision)),
-                Err(reason) if retry_at >= deadline || self.node.catalog().has_ended(range) => {
-                    return Err(MissingWrites { node, range, description: reason });
-                }
-                Err(_) => tokio::time::sleep_until(retry_at).await,
+                Err(reason) => reason,
+            };
+            // A last attempt that is too short for a response would replace the description.
+            let last_start = deadline - PAUSE_MAX;
+            if self.node.catalog().has_ended(range) || !backoff.wait(None, last_start).await {
+                return Err(MissingWrites { node, range, description });
             }
         }
     }
@@ -214,9 +208,8 @@ impl EventualPath {
         until: Instant,
     ) -> Result<Revision, String> {
         let request = Request::AwaitConverged(request.clone());
-        let left = until.saturating_duration_since(Instant::now());
         let context = Context::new(Instant::now(), until);
-        let response = self.router.forward(node, range, request, &context, left).await;
+        let response = self.router.forward(node, range, request, &context).await;
         let response = response.map_err(|error| match error {
             CallError::NotSent(_) => "cannot be reached".to_owned(),
             error => error.to_string(),
@@ -255,13 +248,13 @@ impl EventualPath {
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
         self.causality.advance_for_session(&awaited.session, writes.range.id);
+        let mut backoff = Backoff::default();
         loop {
             let (missing, revision) = self.missing_writes(awaited.keyspace, writes)?;
             if missing.is_empty() {
                 return Ok(revision);
             }
-            let retry_at = Instant::now() + RECHECK_INTERVAL;
-            if retry_at >= deadline {
+            if !backoff.wait(self.node.group(writes.range.id).as_deref(), deadline).await {
                 return Err(GatewayError::NotConverged {
                     lacking: vec![MissingWrites {
                         node: self.node.node_id(),
@@ -270,7 +263,6 @@ impl EventualPath {
                     }],
                 });
             }
-            tokio::time::sleep_until(retry_at).await;
         }
     }
 

@@ -33,6 +33,7 @@ use tokio::time::Instant;
 use super::late_merges::with_missed_touches;
 use super::placements::CatalogPlacements;
 use crate::request::request_ids::command_without_id;
+use crate::timers::Backoff;
 use quorate_eventual::{CatchUp, LoggedAttempt, TailPage};
 use quorate_raft::CommittedProposal;
 use quorate_raft::machine::AppliedAttempt;
@@ -187,9 +188,6 @@ impl Peers for RaftPeers {
     }
 }
 
-/// Pause before a replica without a leader retries its read barrier.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(5);
-
 /// Reads committed state from this node's Raft replicas.
 struct RaftCommittedState(RaftNode);
 
@@ -317,13 +315,14 @@ impl CommittedState for RaftCommittedState {
         deadline: Instant,
     ) -> CatchUp {
         let Some(group) = self.0.group(range) else { return CatchUp::Failed };
+        let mut backoff = Backoff::default();
         loop {
             match group.read_barrier_with_overlays(key, deadline).await {
                 // Later writes are in the logs of the successors.
                 Ok(_) if group.has_ended() => return CatchUp::Failed,
                 Ok(witnesses) => return witnesses.map_or(CatchUp::Unabsorbed, CatchUp::Complete),
-                Err(_) if Instant::now() + CATCH_UP_PAUSE >= deadline => return CatchUp::Failed,
-                Err(_) => tokio::time::sleep(CATCH_UP_PAUSE).await,
+                Err(_) if backoff.wait(Some(&group), deadline).await => {}
+                Err(_) => return CatchUp::Failed,
             }
         }
     }
@@ -390,11 +389,11 @@ impl CommittedState for RaftCommittedState {
             }
         };
         // A replica that has not heard of a leader yet may do so in a moment.
+        let mut backoff = Backoff::default();
         while barrier().await.is_err() {
-            if Instant::now() + CATCH_UP_PAUSE >= deadline {
+            if !backoff.wait(Some(group), deadline).await {
                 return false;
             }
-            tokio::time::sleep(CATCH_UP_PAUSE).await;
         }
         // Later writes are in the logs of the successors.
         !group.has_ended()

@@ -1,8 +1,6 @@
 //! Retries an eventual write whose range is split or merged meanwhile. The coordinator must retry it, because
 //! only it knows which dot it gave the write.
 
-use std::time::Duration;
-
 use quorate_cluster::catalog::CatalogView;
 use quorate_eventual::{EventualError, Fallback, WriteRequest, WriteResult};
 use quorate_types::{Effect, probe};
@@ -10,11 +8,8 @@ use tokio::time::Instant;
 
 use crate::eventual::EventualPath;
 use crate::request::context::Context;
-
-/// Pause before a write is retried on a successor range.
-const SUCCESSOR_RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// Longest delay of a write that has succeeded with stand-ins, and is repeated to reach the successor's primaries.
-const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::request::deadline::before_fallback;
+use crate::timers::{Backoff, PAUSE_MIN, RESPONSE_TIMEOUT};
 
 impl EventualPath {
     /// Writes, and retries if the range is split or merged meanwhile.
@@ -32,9 +27,10 @@ impl EventualPath {
         {
             return Ok(done);
         }
-        let remaining = context.deadline.saturating_duration_since(Instant::now());
         let again = Box::pin(self.write_with_retries(request, context));
-        match tokio::time::timeout(REPEAT_TIMEOUT.min(remaining / 2), again).await {
+        match tokio::time::timeout_at(before_fallback(context.deadline, RESPONSE_TIMEOUT), again)
+            .await
+        {
             Ok(Ok(again)) if again.fallback != Some(Fallback::Primaries) => {
                 probe!("split: write repeated to reach the primaries");
                 Ok(WriteResult { replayed: done.replayed, ..again })
@@ -51,6 +47,7 @@ impl EventualPath {
     ) -> Result<WriteResult, EventualError> {
         // The error of an attempt that a range may have accepted before it ended.
         let mut lost: Option<EventualError> = None;
+        let mut backoff = Backoff::default();
         loop {
             let error = match self.eventual_store.write(request).await {
                 Ok(done) => return Ok(done),
@@ -65,15 +62,14 @@ impl EventualPath {
                 Some(lost) if error.effect() == Effect::None => lost,
                 _ => error,
             };
-            if !should_retry || context.is_expired() {
+            if !should_retry || !backoff.wait(None, context.deadline).await {
                 return Err(error);
             }
             lost = Some(error).filter(|error| error.effect() != Effect::None);
-            if let Some(range) = catalog.range_of(&request.key) {
+            if let Some(range) = self.node.catalog().range_of(&request.key) {
                 probe!("split: eventual write retried");
                 request.range = range.id;
             }
-            tokio::time::sleep(SUCCESSOR_RETRY_PAUSE).await;
         }
     }
 
@@ -95,7 +91,7 @@ impl EventualPath {
             // Nodes switch to the successors at different times, and refuse copies for the other range. The
             // request ID makes the retry reuse the write's dot.
             EventualError::TooFewAcks { .. } => {
-                let has_time = |deadline| Instant::now() + SUCCESSOR_RETRY_PAUSE < deadline;
+                let has_time = |deadline| Instant::now() + PAUSE_MIN < deadline;
                 is_changing
                     && request.request_id.is_some()
                     && request.rungs.last().is_some_and(|it| has_time(it.deadline))

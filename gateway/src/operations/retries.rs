@@ -9,14 +9,15 @@ use quorate_types::causal::Context as CausalContext;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Reason, RequestHandle, boxed_future, probe};
 
-use crate::causality::session::CATCH_UP_TIMEOUT;
 use crate::operations::Operations;
 use crate::request::context::Context;
+use crate::request::deadline::before_fallback;
 use crate::request::errors::GatewayError;
 use crate::request::response::{BoxedResult, receipt_in};
 use crate::request::session_token::SessionToken;
 use crate::routing::leader::adjust_error_effect;
 use crate::routing::newer_ranges::CausalFields;
+use crate::timers::CATCH_UP_TIMEOUT;
 
 /// How often a read chooses a new snapshot because its last one has left the history.
 const SNAPSHOT_RETRIES_MAX: usize = 3;
@@ -49,10 +50,11 @@ impl Operations {
         let mut skipped = self.router.first_newer(&ranges);
         if skipped.is_some() {
             let may_skip = fields.best_available && skipped != issuer;
-            let budget = may_skip
-                .then(|| self.node.scaled_timeout(CATCH_UP_TIMEOUT).min(context.remaining() / 2));
+            let limit = self.node.scaled_timeout(CATCH_UP_TIMEOUT);
+            let until =
+                if may_skip { before_fallback(context.deadline, limit) } else { context.deadline };
             // A range that does not exist is skipped or refused too.
-            let _ = self.router.confirm_ranges(&ranges, context.within(budget).deadline).await;
+            let _ = self.router.confirm_ranges(&ranges, until).await;
             skipped = self.router.first_newer(&ranges);
         }
         if let Some(range) = skipped

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -33,11 +32,10 @@ use crate::routing::leader::AttemptError;
 use crate::scan::page_level::EarlierPages;
 use crate::scan::{merge_receipts, ranges_within};
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
+use crate::timers::SCAN_SLICE;
 
 /// Maximum number of pieces in one page. A piece is a span of keys within one range.
 const PIECES_MAX: usize = 8;
-/// A replica responds once it reaches this time, this number of keys, or this size of groups.
-const PIECE_TIME: Duration = Duration::from_millis(200);
 const PIECE_KEYS_MAX: usize = 200_000;
 const PIECE_MAX_BYTES: usize = 1 << 20;
 /// The amount that a replica reads without yielding to other requests.
@@ -340,8 +338,7 @@ impl Queries {
         });
         let context = Context { forwarded, ..scan.context };
         let scan = &Scan { context, ..*scan };
-        let time_left = context.deadline.saturating_duration_since(Instant::now());
-        let until = Instant::now() + PIECE_TIME.min(time_left / 4);
+        let until = Instant::now() + SCAN_SLICE.min(context.remaining() / 4);
         let (mut response, mut groups) = (v1::AggregateResponse::default(), Groups::default());
         let (mut keys, mut receipts) = (0, Vec::new());
         loop {

@@ -77,6 +77,12 @@ pub fn without_response_time(timeout: Duration) -> Duration {
     timeout - (timeout / RESPONSE_TIME_DIVISOR).min(RESPONSE_TIME_MAX)
 }
 
+/// The deadline of a step that has a fallback: after `limit`, but early enough to leave the fallback half of the time.
+pub fn before_fallback(deadline: Instant, limit: Duration) -> Instant {
+    let now = Instant::now();
+    now + limit.min((deadline - now) / 2)
+}
+
 /// Parses digits and a unit, as defined by the gRPC-over-HTTP/2 specification.
 pub(crate) fn parse_header(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

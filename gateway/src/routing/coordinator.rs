@@ -13,7 +13,6 @@ use quorate_eventual::EventualError;
 use quorate_proto::internal::ForwardResponse;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Copies, Effect, probe};
-use tokio::time::Instant;
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -88,10 +87,7 @@ impl Router {
             // Return early, because even an empty `FuturesUnordered` allocates the space for one call.
             return Ok(None);
         }
-        let send = |node| {
-            let remaining = context.deadline.saturating_duration_since(Instant::now());
-            self.forward(node, range.id, request(), context, remaining)
-        };
+        let send = |node| self.forward(node, range.id, request(), context);
         let mut in_flight = FuturesUnordered::new();
         let mut refusal = None;
         loop {

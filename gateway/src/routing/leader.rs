@@ -14,14 +14,13 @@ use quorate_proto::internal::ForwardResponse;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::{DiskFull, Group, ProposeError};
 use quorate_types::{Effect, NodeId, Reason, RequestHandle};
-use tokio::time::Instant;
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::response::OperationResponse;
 use crate::routing::Router;
 use crate::routing::attempt::{self, Policy, Prefer, ReplicaError, Search};
-use crate::routing::resend::PROBE_INTERVAL;
+use crate::timers::RESPONSE_TIMEOUT;
 
 /// Why one replica did not serve a request of the native API.
 pub type AttemptError = attempt::AttemptError<GatewayError>;
@@ -169,7 +168,7 @@ impl Router {
         let mut failures = Failures::default();
         // A response may be lost in a partition that has since healed. A write has an ID, so it is safe to
         // resend.
-        let mut probe_after = route.handle.map(|_| PROBE_INTERVAL);
+        let mut probe_after = route.handle.map(|_| RESPONSE_TIMEOUT);
         while let Some(node) = search.next().await {
             let result = if node == self.node.node_id() {
                 self.try_local(route, &serve_local).await
@@ -267,8 +266,7 @@ impl Router {
         let result = if let Some(probe_after) = probe_after {
             self.forward_write(node, range, request, context, probe_after).await
         } else {
-            let remaining = context.deadline.saturating_duration_since(Instant::now());
-            self.forward(node, range.id, request, context, remaining).await
+            self.forward(node, range.id, request, context).await
         };
         match result {
             Ok(response) => self.classify_response(route, node, response),

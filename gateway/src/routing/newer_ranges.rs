@@ -113,8 +113,7 @@ impl Router {
                 probes.push(async move {
                     // An empty request is refused at once, and every refusal reports whether the range has ended.
                     let request = Request::Get(v1::GetRequest::default());
-                    let response =
-                        self.forward(node, parent, request, context, context.remaining());
+                    let response = self.forward(node, parent, request, context);
                     if response.await.is_ok_and(|response| response.has_ended) {
                         self.node.record_ended(parent);
                     }

@@ -1,17 +1,13 @@
 //! Forwards one client request to a peer's gateway.
 
-use std::time::Duration;
-
 use quorate_cluster::transport::CallError;
 use quorate_proto::internal::{Forward, ForwardResponse};
 use quorate_proto::v1::{PipelineRequest, pipeline_request::Request};
 use quorate_types::{NodeId, RangeId};
 
 use crate::request::context::Context;
+use crate::request::deadline::without_response_time;
 use crate::routing::Router;
-
-/// The part of a timeout that is reserved for the round trip to a peer in the same region.
-const RESPONSE_TIME: Duration = Duration::from_millis(20);
 
 impl Router {
     /// Forwards a client's single-range request to a peer's gateway.
@@ -25,10 +21,9 @@ impl Router {
         range: RangeId,
         request: Request,
         context: &Context,
-        timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
         let request = PipelineRequest { id: 0, request: Some(request), timeout_ms: 0 };
-        self.forward_numbered(node, range, request, context, timeout).await
+        self.forward_numbered(node, range, request, context).await
     }
 
     /// Like `forward`, for a request whose `id` a probe may refer to (see `resend`).
@@ -38,11 +33,11 @@ impl Router {
         range: RangeId,
         request: PipelineRequest,
         context: &Context,
-        timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
         // The peer gives up first, because its error may say that the request has had no effect.
-        let response_time = RESPONSE_TIME + self.node.distances().round_trip_to(node);
-        let peer_timeout = timeout - response_time.min(timeout / 10);
+        let timeout = context.remaining();
+        let round_trip = self.node.distances().round_trip_to(node).min(timeout / 10);
+        let peer_timeout = without_response_time(timeout) - round_trip;
         let forward = Forward {
             range: range.0,
             timeout_ms: u32::try_from(peer_timeout.as_millis()).unwrap_or(u32::MAX),

@@ -8,10 +8,7 @@ use std::time::Duration;
 
 use quorate_types::NodeId;
 
-/// The first pause between two rounds.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The longest pause; short compared with the second that a failover may take.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+use crate::timers::Backoff;
 
 /// What to do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +27,7 @@ pub struct ReplicaOrder<'a> {
     last: Option<NodeId>,
     next: usize,
     hops: usize,
-    rounds: u32,
+    backoff: Backoff,
 }
 
 impl<'a> ReplicaOrder<'a> {
@@ -42,7 +39,7 @@ impl<'a> ReplicaOrder<'a> {
             last: None,
             next: 0,
             hops: 0,
-            rounds: 0,
+            backoff: Backoff::default(),
         }
     }
 
@@ -58,7 +55,7 @@ impl<'a> ReplicaOrder<'a> {
 
     /// The number of completed rounds.
     pub fn rounds(&self) -> u32 {
-        self.rounds
+        self.backoff.pauses
     }
 
     /// The next step.
@@ -87,8 +84,7 @@ impl<'a> ReplicaOrder<'a> {
     }
 
     fn pause(&mut self) -> Step {
-        let pause = PAUSE_MIN.saturating_mul(1 << self.rounds.min(8)).min(PAUSE_MAX);
-        self.rounds += 1;
+        let pause = self.backoff.next_pause();
         self.hops = 0;
         self.next = 0;
         self.last = None;
@@ -99,6 +95,7 @@ impl<'a> ReplicaOrder<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::timers::{PAUSE_MAX, PAUSE_MIN};
 
     const REPLICAS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 

@@ -23,9 +23,8 @@ use tracing_mutex::parkinglot::Mutex;
 
 use crate::request::context::Context;
 use crate::routing::Router;
+use crate::timers::RESPONSE_TIMEOUT;
 
-/// The time before the first probe of a write, and between two probes.
-pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How often a write that is being probed checks the local replica for a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -98,7 +97,7 @@ impl SentWrite {
         Probe: Future<Output = Result<ForwardResponse, CallError>>,
     {
         let mut pending = FuturesUnordered::new();
-        let mut rounds = tokio::time::interval(PROBE_INTERVAL);
+        let mut rounds = tokio::time::interval(RESPONSE_TIMEOUT);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !has_leader_changed() {
             tokio::select! {
@@ -137,7 +136,6 @@ impl Router {
     ) -> Result<ForwardResponse, CallError> {
         let write = SentWrite { leader, number: self.forwarded_writes.next_number() };
         let request = PipelineRequest { id: write.number, request: Some(request), timeout_ms: 0 };
-        let remaining = context.deadline.saturating_duration_since(Instant::now());
         let resend = async {
             tokio::time::sleep(probe_after).await;
             // Boxed, so that this rare path does not enlarge every write's future.
@@ -146,7 +144,7 @@ impl Router {
         tokio::select! {
             // The write's response arrives before that of a probe that no longer finds it.
             biased;
-            result = self.forward_numbered(leader, range.id, request, context, remaining) => result,
+            result = self.forward_numbered(leader, range.id, request, context) => result,
             () = resend => {
                 probe!("retry: forwarded write resent");
                 Err(CallError::TimedOut)
@@ -231,7 +229,7 @@ mod tests {
     async fn a_slow_leader_gets_no_second_copy() {
         let slow = |node| {
             let response = (node == LEADER).then(|| executing(WRITE.number));
-            (3 * PROBE_INTERVAL, Ok(reply(response, LEADER)))
+            (3 * RESPONSE_TIMEOUT, Ok(reply(response, LEADER)))
         };
         assert_eq!(resend_time(slow, NEVER).await, None);
         let full = |_| (Duration::ZERO, Err(SendError::Full.into()));
@@ -247,7 +245,7 @@ mod tests {
             let delay = if node == LEADER && is_lost.take() { NEVER } else { Duration::ZERO };
             (delay, Ok(reply(None, LEADER)))
         };
-        assert_eq!(resend_time(lossy, NEVER).await, Some(PROBE_INTERVAL));
+        assert_eq!(resend_time(lossy, NEVER).await, Some(RESPONSE_TIMEOUT));
     }
 
     #[tokio::test(start_paused = true)]

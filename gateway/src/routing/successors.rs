@@ -1,7 +1,5 @@
 //! Recognizes ranges that have ended in a split or merge, and waits for their successors.
 
-use std::time::Duration;
-
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_types::{RangeId, RequestHandle};
@@ -9,9 +7,7 @@ use quorate_types::{RangeId, RequestHandle};
 use crate::request::errors::GatewayError;
 use crate::routing::Router;
 use crate::routing::leader::adjust_error_effect;
-
-/// Pause between two attempts on a range that is being merged.
-const MERGE_RETRY_PAUSE: Duration = Duration::from_millis(10);
+use crate::timers::PAUSE_MAX;
 
 /// Rewrites a batch's errors so that none claims "no effect" for a write that a range may have applied before
 /// it ended.
@@ -27,11 +23,11 @@ pub(crate) fn adjust_batch_errors(batch: &mut v1::BatchResponse, lost: Option<Re
 }
 
 impl Router {
-    /// Pauses briefly if a range has ended for a merge, and the merged range is not serving yet.
+    /// Waits until the successors of a range that has ended are serving, which takes a moment in a merge. The wait
+    /// is short, because this node may learn of them only from the response to another attempt.
     pub(crate) async fn wait_for_successors(&self, range: RangeId) {
-        if self.node.catalog().serves(range) {
-            tokio::time::sleep(MERGE_RETRY_PAUSE).await;
-        }
+        let mut catalogs = self.node.watch_catalog();
+        let _ = tokio::time::timeout(PAUSE_MAX, catalogs.wait_for(|it| !it.serves(range))).await;
     }
 
     /// Converts a read error. If the range has ended meanwhile, returns `RangeEnded`, so that the request is

@@ -28,7 +28,6 @@ use quorate_raft::{Group, RaftNode};
 use quorate_types::{
     Mode, Operation, Partitioning, ReadLevel, Reason, Revision, Timestamp, boxed_future, prefix_end,
 };
-use tokio::time::Instant;
 
 use crate::causality::Causality;
 use crate::causality::session::Session;
@@ -36,6 +35,7 @@ use crate::eventual::EventualPath;
 use crate::request::budget::PageBudget;
 use crate::request::consistency::ReadPlan;
 use crate::request::context::Context;
+use crate::request::deadline::before_fallback;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::response::{OperationResponse, entry_bytes};
@@ -335,8 +335,7 @@ impl Scanner {
         let limit = PageLimit { rows: 1, bytes: 1 };
         let empty_bounds =
             Bounds { start: Bytes::new(), end: Bytes::from_static(&[0]), reverse: false };
-        let now = Instant::now();
-        let until = now + timeout.min(scan.context.deadline.saturating_duration_since(now) / 2);
+        let until = before_fallback(scan.context.deadline, timeout);
         let scan = Scan {
             keyspace: scan.keyspace,
             keys_only: true,

@@ -1,6 +1,8 @@
 //! Deletes the keys of an ended lease outside its home range. A revocation does so before it responds;
 //! `foreign_leases` covers expiry, and revocations that were interrupted.
 
+use std::time::Duration;
+
 use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::transaction_answer::Answer;
@@ -14,6 +16,7 @@ use quorate_types::{LeaseId, Reason, Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::request::context::Context;
+use crate::request::deadline::before_fallback;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::request_ids::command_without_id;
@@ -77,9 +80,7 @@ impl StrongPath {
         let Some((keyspace, _)) = found else {
             return;
         };
-        let now = Instant::now();
-        let context =
-            write.context.until(now + write.context.deadline.saturating_duration_since(now) / 2);
+        let context = write.context.until(before_fallback(write.context.deadline, Duration::MAX));
         for id in write.leases.iter().copied() {
             let (home, _) = keyspace.route(&id.home_key());
             if is_one_range && home.id == write.range.id || context.is_expired() {

@@ -14,18 +14,15 @@ use quorate_types::{ConflictPolicy, ReadLevel, Revision, Timestamp, boxed_future
 use tokio::time::Instant;
 
 use crate::causality::Causality;
-use crate::causality::session::{CATCH_UP_TIMEOUT, ReadRequirement, Session};
+use crate::causality::session::{ReadRequirement, Session};
 use crate::causality::session_expiry::EXPIRY_WAIT_MAX;
+use crate::request::deadline::before_fallback;
 use crate::request::errors::GatewayError;
 use crate::request::receipt::Timing;
 use crate::routing::Router;
 use crate::routing::attempt::has_majority;
 use crate::routing::leader::AttemptError;
-
-/// Maximum time for one replica to confirm a read before another is tried, among near nodes.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// The interval at which a bounded read checks whether an election has ended.
-const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+use crate::timers::{Backoff, CATCH_UP_TIMEOUT, READY_TIMEOUT};
 
 /// The point at which a replica may serve a read.
 #[derive(Clone, Debug)]
@@ -138,7 +135,7 @@ impl ReadPoints {
         timing: Timing,
         deadline: Instant,
     ) -> Result<ReadSnapshot, AttemptError> {
-        let limit = deadline.min(Instant::now() + group.scaled_timeout(CONFIRM_TIMEOUT));
+        let limit = deadline.min(Instant::now() + group.scaled_timeout(READY_TIMEOUT));
         let range = group.range_id();
         let bound = self.node.catalog().geography(range).lease_reads;
         let leased = match bound {
@@ -169,7 +166,7 @@ impl ReadPoints {
         timing: Timing,
         deadline: Instant,
     ) -> Result<ReadSnapshot, AttemptError> {
-        let limit = deadline.min(Instant::now() + group.scaled_timeout(CONFIRM_TIMEOUT));
+        let limit = deadline.min(Instant::now() + group.scaled_timeout(READY_TIMEOUT));
         // A revision that the range has closed is readable, even if this node's clock has not reached it.
         if let Err(error) = group.close_at(at, limit).await {
             self.check_not_in_future(at).map_err(AttemptError::Rejected)?;
@@ -282,16 +279,14 @@ impl ReadPoints {
         target: Revision,
         limit: Instant,
     ) -> Result<(), ReadError> {
+        let mut backoff = Backoff::default();
         loop {
-            match group.close_at(target, limit).await {
-                Err(ReadError::NotLeader { hint: None })
-                    if group.leader().is_none()
-                        && Instant::now() + ELECTION_POLL_INTERVAL < limit
-                        && self.reaches_majority(group) =>
-                {
-                    tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
-                }
-                closed => return closed,
+            let closed = group.close_at(target, limit).await;
+            let is_electing = matches!(closed, Err(ReadError::NotLeader { hint: None }))
+                && group.leader().is_none()
+                && self.reaches_majority(group);
+            if !is_electing || !backoff.wait(Some(group), limit).await {
+                return closed;
             }
         }
     }
@@ -346,8 +341,7 @@ impl ReadPoints {
         // A replica that is behind may not have those values yet.
         let timing = Timing::start();
         self.confirm_read(group, key, timing, deadline).await?;
-        let now = Instant::now();
-        let limit = now + EXPIRY_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
+        let limit = before_fallback(deadline, EXPIRY_WAIT_MAX);
         if group.await_expiry(time, limit).await.is_ok() || session.best_available {
             return Ok(());
         }

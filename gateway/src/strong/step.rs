@@ -31,12 +31,11 @@ use crate::routing::attempt::{self, Policy, Prefer};
 use crate::routing::leader::AttemptError;
 use crate::strong::StrongPath;
 use crate::strong::linearizable_snapshot::mark_locally;
+use crate::timers::RESPONSE_TIMEOUT;
 
 /// Maximum number of ranges that are asked at a time.
 pub(super) const STEP_CONCURRENCY_MAX: usize = 16;
 
-/// Maximum time to wait for one response before the step is resent.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum time that a reservation waits for a scan's write pause. The transaction then releases its other
 /// reservations and restarts, because the scan may be waiting for them.
 const PAUSE_WAIT_MAX: Duration = Duration::from_millis(5);
@@ -68,14 +67,18 @@ impl StrongPath {
     ) -> Result<Answer, GatewayError> {
         let policy = Policy::for_request(Prefer::Leader, Instant::now(), deadline);
         let mut search = self.router.search(range, policy);
-        let mut last_error = None;
+        let (mut last_error, mut timeout) = (None, RESPONSE_TIMEOUT);
         while let Some(node) = search.next().await {
+            let until = deadline.min(Instant::now() + timeout);
             let result = if node == self.node.node_id() {
-                let until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
                 self.run_local_step(range.id, step.clone(), started, until).await
             } else {
-                self.run_remote_step(node, range.id, step, started, deadline).await
+                self.run_remote_step(node, range.id, step, started, until).await
             };
+            if Instant::now() >= until {
+                // The step may be slow rather than lost.
+                timeout = timeout.saturating_mul(2);
+            }
             match result {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Rejected(error)) => return Err(error),
@@ -129,7 +132,6 @@ impl StrongPath {
         deadline: Instant,
     ) -> Result<Answer, AttemptError> {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let remaining = remaining.min(RESPONSE_TIMEOUT);
         let request = TransactionStep {
             timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             step: Some(step.clone()),
@@ -175,7 +177,7 @@ impl StrongPath {
         range: RangeId,
         step: TransactionStep,
     ) -> TransactionAnswer {
-        let timeout = Duration::from_millis(u64::from(step.timeout_ms)).min(RESPONSE_TIMEOUT);
+        let timeout = Duration::from_millis(u64::from(step.timeout_ms));
         let now = Instant::now();
         let started = now.checked_sub(Duration::from_micros(step.age_micros));
         let result = match step.step {

@@ -21,6 +21,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Api, ExpiryClock, KeyInterval, Mode, RangeId, Revision, Timestamp, probe};
 use tokio::time::Instant;
 
+use super::stalls::STALL_CHECK_INTERVAL;
 use super::tentative::{
     TentativeBatch, TentativeProgress, TentativeRequest, changed, tentative_progress_to_wire,
     tentative_request_from_wire,
@@ -31,16 +32,11 @@ use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::response::{entry_bytes, key_value};
+use crate::timers::{CATCH_UP_TIMEOUT, RESPONSE_TIMEOUT};
 use crate::watch::Watches;
 
-/// Maximum time that a peer may ask this node to wait for events.
-const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Maximum time for a replica to determine the current position.
-const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time for one attempt to close a revision that a watch is waiting for, among near nodes.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Interval at which a waiting replica checks that it can still reach a leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time that a replica waits for events before it reports its progress.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 /// How many times per history retention period the position of an idle range is advanced.
 const ADVANCES_PER_HISTORY: u32 = 4;
 /// A client that asks for progress at least this often acts on it, as a link or a feed does. For it, the
@@ -257,7 +253,7 @@ impl Watches {
                 }
                 // If the log is already past it, only a prepared transaction holds the position back.
                 if at.revision < through && !at.has_ended {
-                    group.close_in_background(through, CLOSE_TIMEOUT);
+                    group.close_in_background(through, CATCH_UP_TIMEOUT);
                 }
             }
             // All of the range's events have been delivered, and its successors have the later ones.
@@ -266,7 +262,7 @@ impl Watches {
             }
             // A range that is busy with other keys must also report its progress.
             let now = Instant::now();
-            let next_check = until.min(now + LEADER_CHECK_INTERVAL);
+            let next_check = until.min(now + STALL_CHECK_INTERVAL);
             let mut is_isolated = false;
             let changed =
                 changed(&mut applied, reader.as_mut().filter(|_| tentative_batch.is_read));
@@ -343,10 +339,9 @@ impl Watches {
                 GatewayError::NoLeader { range, missing: Vec::new(), hint: group.leader() }
             }
         };
-        let read = group.read_barrier(Instant::now() + POSITION_TIMEOUT).await;
-        read.map_err(convert_error)?;
-        let started = group.close_at(keyspace.history_start, Instant::now() + POSITION_TIMEOUT);
-        started.await.map_err(convert_error)?;
+        let limit = || Instant::now() + group.scaled_timeout(RESPONSE_TIMEOUT);
+        group.read_barrier(limit()).await.map_err(convert_error)?;
+        group.close_at(keyspace.history_start, limit()).await.map_err(convert_error)?;
         if self.is_position_stale(group, keyspace) {
             self.advance_closed_timestamp(group).await.map_err(convert_error)?;
         }
@@ -382,7 +377,7 @@ impl Watches {
     /// Advances the range's closed timestamp to a recent time.
     async fn advance_closed_timestamp(&self, group: &Group) -> Result<(), ReadError> {
         let recent = self.node.now().saturating_sub(CLOCK_OFFSET_MAX);
-        let limit = Instant::now() + POSITION_TIMEOUT;
+        let limit = Instant::now() + group.scaled_timeout(RESPONSE_TIMEOUT);
         group.close_at(Revision(recent.0), limit).await
     }
 

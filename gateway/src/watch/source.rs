@@ -7,31 +7,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
+use quorate_cluster::transport::CallError;
 use quorate_proto::internal::EventsRequest;
 use quorate_raft::EventPosition;
+use quorate_types::limits::TIMEOUT_DEFAULT;
 use quorate_types::{Effect, KeyInterval, NodeId, RangeId, Reason, boxed_future, probe};
 use tokio::time::Instant;
 
-use super::events::{Page, PageRequest};
+use super::events::{Page, PageRequest, WAIT_MAX};
 use super::positions::KEYSPACE_BYTES;
 use super::tentative::{TentativeRequest, tentative_progress_from_wire, tentative_request_to_wire};
 use super::{WatchSpec, position_from_wire, position_to_wire};
 use crate::request::errors::GatewayError;
 use crate::routing::attempt::{Policy, Prefer};
 use crate::routing::leader::AttemptError;
+use crate::timers::{Backoff, RESPONSE_TIMEOUT};
 use crate::watch::Watches;
-
-/// Maximum time that a replica is asked to wait for events before it reports its progress.
-const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Additional time allowed for its response.
-const RESPONSE_GRACE: Duration = Duration::from_secs(2);
-/// Maximum time without a response from any replica of a range. The watch then ends, and the client resumes
-/// at another gateway.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a round in which no replica responded.
-const ROUND_PAUSE: Duration = Duration::from_millis(5);
-/// Pause after a round in which the replicas could not reach a leader.
-const ISOLATED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Classifies an error by whether another replica, or a later retry, may return the page.
 fn classify_error(error: GatewayError) -> AttemptError {
@@ -51,7 +43,7 @@ fn classify_error(error: GatewayError) -> AttemptError {
 
 impl Watches {
     /// The next events of a range after a position, from any replica. Returns an empty page if none arrive in
-    /// time.
+    /// time. Fails if no replica responds within the default timeout, so that the client tries another gateway.
     #[boxed_future]
     pub async fn next_page(
         &self,
@@ -59,7 +51,8 @@ impl Watches {
         range: RangeId,
         page_request: &PageRequest,
     ) -> Result<Page, GatewayError> {
-        let started = Instant::now();
+        let (deadline, mut backoff) = (Instant::now() + TIMEOUT_DEFAULT, Backoff::default());
+        let mut grace = self.node.scaled_timeout(RESPONSE_TIMEOUT);
         let mut last_error = GatewayError::NoLeader { range, missing: Vec::new(), hint: None };
         loop {
             let catalog = self.node.catalog();
@@ -68,7 +61,7 @@ impl Watches {
             let mut search = self.router.search(view, Policy::single_round(Prefer::AnyReplica));
             let mut isolated_page = None;
             while let Some(node) = search.next().await {
-                match self.fetch_page(node, (keyspace, view), page_request).await {
+                match self.fetch_page(node, (keyspace, view), page_request, &mut grace).await {
                     Ok(page) if page.is_isolated && page.events.is_empty() => {
                         probe!("watch: isolated replica skipped");
                         isolated_page = Some(page)
@@ -85,13 +78,13 @@ impl Watches {
                 }
             }
             if let Some(page) = isolated_page {
-                tokio::time::sleep(ISOLATED_PAUSE).await;
+                // Only a heartbeat can change that.
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 return Ok(page);
             }
-            if started.elapsed() >= UNREACHABLE_TIMEOUT {
+            if !backoff.wait(None, deadline).await {
                 return Err(self.with_unreachable_replicas(last_error, view));
             }
-            tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
 
@@ -100,21 +93,24 @@ impl Watches {
         node: NodeId,
         (keyspace, range): (&KeyspaceView, &RangeView),
         page_request: &PageRequest,
+        grace: &mut Duration,
     ) -> Result<Page, AttemptError> {
         if node != self.node.node_id() {
-            return self.fetch_remote_page(node, keyspace, range.id, page_request).await;
+            return self.fetch_remote_page(node, keyspace, range.id, page_request, grace).await;
         }
         let until = Instant::now() + page_request.wait.min(WAIT_MAX);
         let page = self.local_watch_page((keyspace, range), page_request, until);
         page.await.map_err(classify_error)
     }
 
+    /// `grace` is the time allowed for the response. It doubles on a timeout, because the link may be slow.
     async fn fetch_remote_page(
         &self,
         node: NodeId,
         keyspace: &KeyspaceView,
         range: RangeId,
         page_request: &PageRequest,
+        grace: &mut Duration,
     ) -> Result<Page, AttemptError> {
         let wait = page_request.wait.min(WAIT_MAX);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
@@ -132,8 +128,11 @@ impl Watches {
             previous: page_request.previous,
             tentative: page_request.tentative.as_ref().map(tentative_request_to_wire),
         };
-        let call = self.node.call_peer(node, range, request, wait + RESPONSE_GRACE);
-        let response = call.await.map_err(|_| {
+        let call = self.node.call_peer(node, range, request, wait + *grace);
+        let response = call.await.map_err(|error| {
+            if error == CallError::TimedOut {
+                *grace *= 2;
+            }
             AttemptError::Retryable(GatewayError::NoLeader {
                 range,
                 missing: vec![node],

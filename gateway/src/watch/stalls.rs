@@ -21,7 +21,7 @@ use crate::watch::Watches;
 
 /// Longer than an election. Detecting a partition takes up to 3 s more.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a watch should call [`Stalls::check`].
+/// How often a watch, and a replica that waits for its events, check that they can still make progress.
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ranges of one watch that make no progress.

@@ -3,8 +3,6 @@
 //!
 //! `uncommitted` tracks which of them a client has already received.
 
-use std::time::Duration;
-
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::{VisiblePosition, VisibleSubscriber, VisibleWrite};
 use quorate_proto::internal as wire;
@@ -19,11 +17,8 @@ use tokio::time::Instant;
 use super::events::{Page, PageRequest, RangeRead, user_key};
 use crate::request::errors::GatewayError;
 use crate::request::key::KeyRef;
+use crate::timers::{Backoff, READY_TIMEOUT};
 use crate::watch::Watches;
-
-/// Maximum time that a request waits for this node to finish copying a range that has split.
-const COPY_WAIT_MAX: Duration = Duration::from_secs(1);
-const COPY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The part of a page request that concerns tentative events.
 #[derive(Clone, Debug)]
@@ -227,12 +222,12 @@ impl Watches {
             return Err(moved());
         }
         // Another replica would not have the events since the split.
-        let copy_deadline = until.min(Instant::now() + COPY_WAIT_MAX);
+        let copy_deadline = until.min(Instant::now() + READY_TIMEOUT);
+        let mut backoff = Backoff::default();
         while !self.eventual_store.has_inherited(range.id) {
-            if Instant::now() >= copy_deadline {
+            if !backoff.wait(None, copy_deadline).await {
                 return Err(moved());
             }
-            tokio::time::sleep(COPY_POLL_INTERVAL).await;
         }
         let range_read = RangeRead::new(keyspace, range, request);
         let mut reader = self.visible_reader(range.id, request)?.ok_or_else(moved)?;

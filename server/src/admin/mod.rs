@@ -22,9 +22,11 @@ mod status;
 mod topology;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_gateway::access::Authorizer;
+use quorate_gateway::request::deadline::before_fallback;
 use quorate_gateway::routing::Router;
 use quorate_gateway::{Gateway, GatewayError};
 use quorate_proto::internal::Catalog;
@@ -60,7 +62,7 @@ impl<'a> Admin<'a> {
     /// The catalog from which a command reports: the confirmed one, or else the local copy, so that a node without
     /// a majority still responds. It leaves half of the time to the command.
     async fn freshest_catalog(self, deadline: Instant) -> Arc<CatalogView> {
-        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let until = before_fallback(deadline, Duration::MAX);
         self.node().confirmed_catalog(until).await.unwrap_or_else(|| self.node().catalog())
     }
 

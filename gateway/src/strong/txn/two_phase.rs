@@ -48,12 +48,11 @@ use crate::strong::step::STEP_CONCURRENCY_MAX;
 use crate::strong::txn::Transactions;
 use crate::strong::unique::{BranchWrites, is_unchecked};
 use crate::strong::write::Write;
+use crate::timers::RESPONSE_TIMEOUT;
 
 /// Maximum duration of the first attempt. It doubles with each retry, up to `ATTEMPT_MAX`.
 const ATTEMPT_MIN: Duration = Duration::from_secs(2);
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
-/// Maximum time that a gateway tries to finish the parts, before it leaves them to the ranges' leaders.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The part of a transaction that concerns one range.
 pub(super) struct Part<'a> {
@@ -420,7 +419,8 @@ impl Transactions {
         let keys: Vec<Bytes> = others.iter().map(|part| part.key.clone()).collect();
         let strong = Arc::clone(&self.strong);
         tokio::spawn(async move {
-            let deadline = Instant::now() + FINISH_TIMEOUT;
+            // After that, the ranges' leaders finish the parts.
+            let deadline = Instant::now() + RESPONSE_TIMEOUT;
             let is_done = strong.finish(&keys, attempt, decided, deadline).await;
             if is_done && decided.is_some() {
                 strong.attempts.finished(attempt);
