@@ -50,6 +50,9 @@ async fn invalid_comparison_is_rejected_before_start() {
         ("--cut=thirds", "valid values are halves, leader"),
         ("--target=etcd", "proxies cannot be placed between members"),
         ("--rate=0", "--rate 0"),
+        ("--ranges=0", "--ranges 0"),
+        ("--zones=2 --partitioned=c", "use 1, 2, 3, 4, 5, a, b"),
+        ("--zones=2 --partitioned=a,b", "no other side"),
     ] {
         lab.expect_rejection(&format!("{COMPARE} {arguments}"), expected).await;
     }

@@ -82,6 +82,7 @@ mod permissions;
 mod plain_stubs;
 mod planted_bugs;
 mod ports;
+mod predictions;
 mod python;
 mod quotas;
 mod read_revisions;

@@ -50,6 +50,7 @@ mod new_keyspaces;
 mod one_copy;
 mod operator_requests;
 mod pipelines;
+mod predictions;
 mod private_positions;
 mod protection;
 mod quota_coverage;
