@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -135,7 +136,8 @@ func (l *link) sendProbe(ctx context.Context, to candidate, probe *pb.GetRequest
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	ctx, _ = l.prepare(ctx)
+	// The mark lets a proxy tell a probe from the program's own reads.
+	ctx, _ = l.prepare(metadata.AppendToOutgoingContext(ctx, "quorate-probe", "1"))
 	response, err := pb.NewKvClient(to.connection).Get(ctx, probe)
 	switch {
 	case status.Code(err) == codes.PermissionDenied:

@@ -334,6 +334,7 @@ pub use merge_read::MergeRead;
 pub use operation::{Compare, Expect, Operation, Txn};
 pub use options::{ClientOptions, ReadOptions, ScanOptions, TlsOptions, WriteOptions};
 pub use pipeline::Pipeline;
+pub use probe_rounds::PROBE_HEADER;
 pub use queries::{AggregateOptions, AggregatePage, Group, QueryOptions, QueryPage};
 pub use request::{Request, Response};
 pub use response::{

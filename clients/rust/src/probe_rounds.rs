@@ -26,6 +26,8 @@ use crate::request::{self, Request};
 use crate::route_refresh::refresh_locations;
 use crate::routing::View;
 
+/// The gRPC metadata that marks a probe, so that a proxy can tell it from the program's own reads.
+pub const PROBE_HEADER: &str = "quorate-probe";
 /// Probed for a request that has no key. Valid in every keyspace.
 const ANY_KEY: &[u8] = b"0";
 
@@ -84,6 +86,7 @@ impl RungProbe {
         let timeout = if is_connected { self.budget } else { self.budget + CONNECT_TIMEOUT };
         let mut call = tonic::Request::new(self.get.clone());
         call.set_timeout(timeout);
+        call.metadata_mut().insert(PROBE_HEADER, 1.into());
         let mut kv = KvClient::new(channel).max_decoding_message_size(MESSAGE_MAX_BYTES);
         match tokio::time::timeout(timeout + ATTEMPT_GRACE, kv.get(call)).await {
             Ok(Ok(response)) => match response.into_inner().receipt {

@@ -99,7 +99,10 @@ export class Prober {
 
   #send(probe: Probe, connection: Connection, isSuspect: boolean): { served: Promise<boolean>; cancel: () => void } {
     const timeout = probe.timeoutMs + (connection.isReady ? 0 : CONNECT_MS);
-    const { response, cancel } = this.transport.call(connection, Kv.method.get, probe.bytes, timeout);
+    // The mark lets a proxy tell a probe from the program's own reads.
+    const mark = this.transport.settings.metadata().clone();
+    mark.set("quorate-probe", "1");
+    const { response, cancel } = this.transport.call(connection, Kv.method.get, probe.bytes, timeout, undefined, mark);
     const served = response.then(
       ({ receipt }) => receipt === undefined || !isDegraded(receipt),
       // A user who may only write cannot compare nodes, so the client moves on until its writes stop falling back.

@@ -54,7 +54,7 @@ export class Transport {
   readonly #calls = new Set<{ cancel(): void }>();
   #isClosed = false;
 
-  constructor(private readonly settings: Settings) {
+  constructor(readonly settings: Settings) {
     this.#slots = settings.endpoints.map((endpoint) => ({
       name: new Name(endpoint.split("://").at(-1)!),
       replacedAt: -Infinity,
@@ -147,6 +147,7 @@ export class Transport {
     request: Uint8Array,
     timeout: number,
     signal?: AbortSignal,
+    metadata = this.settings.metadata(),
   ): { response: Promise<MessageShape<O>>; cancel: () => void } {
     let cancel!: () => void;
     const response = new Promise<MessageShape<O>>((resolve, reject) => {
@@ -155,7 +156,7 @@ export class Transport {
         asBuffer,
         (bytes) => read(method.output, bytes),
         request,
-        this.settings.metadata(),
+        metadata,
         { deadline: Date.now() + timeout },
         (error, response) => {
           this.#finish(call, connection);

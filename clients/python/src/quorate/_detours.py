@@ -23,6 +23,9 @@ CONNECT_SECONDS = 0.5
 # The new connections of a round if the client has one endpoint, which may be a load balancer. Otherwise 1.
 SINGLE_ENDPOINT_CANDIDATES = 3
 
+# Marks a probe, so that a proxy can tell it from the program's own reads.
+PROBE_METADATA = (("quorate-probe", "1"),)
+
 # Probed if a request has no key, as a scan of the whole keyspace.
 _ANY_KEY = b"\0"
 

@@ -15,6 +15,7 @@ import grpc
 
 from .._addresses import lookup_seconds
 from .._connections import Connection, Connections
+from .._credentials import Metadata
 from .._errors import InvalidError
 from .._fork import calls
 from .._options import Options
@@ -46,9 +47,9 @@ class Transport:
         finally:
             calls.end()
 
-    def start(self, connection: Connection, request: Any, timeout: float) -> Any:
-        """Like `call`, but returns a future for `wait_any`."""
-        return calls.track(lambda: self._start(connection, request, timeout))
+    def start(self, connection: Connection, request: Any, timeout: float, extra: Metadata = ()) -> Any:
+        """Like `call`, but returns a future for `wait_any`. Sends the `extra` metadata too."""
+        return calls.track(lambda: self._start(connection, request, timeout, extra))
 
     def start_detached(self, connection: Connection, request: Any, timeout: float) -> Any:
         """Like `start`, but the caller does not wait for the lookup of a name."""
@@ -72,10 +73,12 @@ class Transport:
         for channel in self.connections.close():
             channel.close()
 
-    def _start(self, connection: Connection, request: Any, timeout: float | None) -> Any:
+    def _start(
+        self, connection: Connection, request: Any, timeout: float | None, extra: Metadata = ()
+    ) -> Any:
         """Starts a call, which is a stream if it has no timeout."""
         waited = self._look_up(connection, timeout) if connection.channel is None else 0.0
-        connections, metadata = self.connections, self._options.metadata
+        connections, metadata = self.connections, (*self._options.metadata, *extra)
         method = connections.begin_call(connection, type(request))
         try:
             if timeout is None:

@@ -16,6 +16,7 @@ import grpc.aio
 
 from .._addresses import lookup_seconds
 from .._connections import Connection, Connections
+from .._credentials import Metadata
 from .._fork import Process, this_process
 from .._options import Options
 from .._responses import WatchEvent
@@ -45,22 +46,22 @@ class Transport:
         )
         self._closing: set[asyncio.Future[None]] = set()
 
-    async def call(self, connection: Connection, request: Any, timeout: float) -> Any:
+    async def call(self, connection: Connection, request: Any, timeout: float, extra: Metadata = ()) -> Any:
         """Sends a request, or a health check for `b""`. Raises grpc.RpcError."""
         if self._blocking is not None:
-            return await _from_thread(self._blocking.start(connection, request, timeout))
+            return await _from_thread(self._blocking.start(connection, request, timeout, extra))
         if connection.channel is None:
             timeout -= await self._prepare(connection, timeout)
         method = self.connections.begin_call(connection, type(request))
         try:
             # Cancelling this coroutine cancels the call.
-            return await method(request, timeout=timeout, metadata=self._options.metadata)
+            return await method(request, timeout=timeout, metadata=(*self._options.metadata, *extra))
         finally:
             self.connections.release(connection)
 
-    def start(self, connection: Connection, request: Any, timeout: float) -> Any:
+    def start(self, connection: Connection, request: Any, timeout: float, extra: Metadata = ()) -> Any:
         """Like `call`, but returns a future for `wait_any`."""
-        future = asyncio.ensure_future(self.call(connection, request, timeout))
+        future = asyncio.ensure_future(self.call(connection, request, timeout, extra))
         # asyncio would log the error of a call whose result is no longer needed.
         future.add_done_callback(lambda _: future.cancelled() or future.exception())
         return future

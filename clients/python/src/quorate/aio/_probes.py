@@ -11,7 +11,14 @@ from typing import Any
 import grpc
 
 from .._connections import Connection
-from .._detours import CONNECT_SECONDS, SINGLE_ENDPOINT_CANDIDATES, Probe, is_degraded, probe_for
+from .._detours import (
+    CONNECT_SECONDS,
+    PROBE_METADATA,
+    SINGLE_ENDPOINT_CANDIDATES,
+    Probe,
+    is_degraded,
+    probe_for,
+)
 from .._errors import ClientError
 from .._routing import Attempt, Router, routing_key
 from . import _io
@@ -105,7 +112,7 @@ class Prober:
 
     def _start(self, connection: Connection, probe: Probe) -> Any:
         seconds = probe.seconds + (CONNECT_SECONDS if connection.channel is None else 0.0)
-        return self._transport.start(connection, probe.request, seconds)
+        return self._transport.start(connection, probe.request, seconds, PROBE_METADATA)
 
 
 def _has_succeeded(call: Any, *, is_suspect: bool) -> bool:
