@@ -140,6 +140,11 @@ impl CliError {
 
     /// Prints the error to standard error.
     pub fn report(&self) {
+        self.report_for(true);
+    }
+
+    /// Like [`CliError::report`], but advises another `--level` only if the command `takes_level`.
+    pub fn report_for(&self, takes_level: bool) {
         if matches!(self, Self::Reported(_)) || self.exit() == Exit::Done {
             return;
         }
@@ -151,6 +156,7 @@ impl CliError {
             text.push_str("effect: the command may have changed data before this error\n");
         }
         if let Some(hint) = self.hint() {
+            let hint = if takes_level { hint } else { without_level_advice(&hint) };
             text.push_str(&format!("hint: {hint}\n"));
         }
         write_stderr(&text);
@@ -197,6 +203,13 @@ fn describe_effect(error: &ClientError) -> String {
         Effect::Applied => format!("effect: applied\nrequest id: {id}\n"),
         Effect::Unknown => format!("effect: unknown\nrequest id: {id}\n"),
     }
+}
+
+/// Removes the clauses of [`client_hint`] that advise another level.
+fn without_level_advice(hint: &str) -> String {
+    let is_advice =
+        |it: &&str| it.contains("available now: --level") || it.starts_with("`--level`");
+    Vec::from_iter(hint.split("; ").filter(|clause| !is_advice(clause))).join("; ")
 }
 
 fn client_hint(error: &ClientError) -> Option<String> {

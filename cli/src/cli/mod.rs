@@ -248,7 +248,7 @@ pub fn main() -> ExitCode {
     match run(cli) {
         Ok(()) => Exit::Done.into(),
         Err(error) => {
-            error.report();
+            error.report_for(usage::takes_level(&command, &arguments));
             error.exit().into()
         }
     }
@@ -365,7 +365,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         ));
     }
     match cli.command {
-        Command::Dev(args) => dev::run(args, global.output()).await,
+        Command::Dev(args) => dev::run(args, global).await,
         Command::Server(mut args) => {
             args.certs_dir = global.certs_dir();
             server::run(*args).await

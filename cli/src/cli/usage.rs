@@ -23,6 +23,14 @@ pub(super) fn with_tip(
     error
 }
 
+/// Whether the command that `arguments` name has the option `--level`.
+pub(super) fn takes_level(root: &Command, arguments: &[OsString]) -> bool {
+    let words: Vec<_> = arguments.iter().skip(1).map(|word| word.to_string_lossy()).collect();
+    let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
+    let (command, _) = recognized_command(root, &words);
+    command.get_arguments().any(|option| option.get_long() == Some("level"))
+}
+
 fn tip(error: &clap::Error, root: &Command, words: &[&str]) -> Option<String> {
     let context = |kind| error.get(kind).map(ToString::to_string);
     let invalid = context(ContextKind::InvalidSubcommand).or(context(ContextKind::InvalidArg))?;

@@ -6,7 +6,8 @@ use std::io;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::{Extensions, Method, StatusCode};
+use axum::http::header::AUTHORIZATION;
+use axum::http::{Extensions, HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -79,6 +80,11 @@ async fn check_origin(console: ConsoleRequest, request: Request, next: Next) -> 
     }
 }
 
+/// The caller's access token, which the other nodes require too.
+fn token(headers: &HeaderMap) -> Option<&str> {
+    headers.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+}
+
 fn refusal(error: io::Error) -> (StatusCode, String) {
     match error.kind() {
         io::ErrorKind::InvalidInput => (StatusCode::BAD_REQUEST, error.to_string()),
@@ -96,6 +102,7 @@ async fn links(State(transport): State<Arc<DevTransport>>) -> JsonResult {
 
 async fn change_links(
     State(transport): State<Arc<DevTransport>>,
+    headers: HeaderMap,
     Json(change): Json<LinkChange>,
 ) -> JsonResult {
     // In a task, so that a closed browser tab cannot leave the file changed but not applied.
@@ -103,7 +110,7 @@ async fn change_links(
         let network =
             tokio::task::spawn_blocking(move || DevNetwork::change(&transport.dir, &change))
                 .await??;
-        io::Result::Ok(network.reload_nodes(&[]).await)
+        io::Result::Ok(network.reload_nodes(&[], token(&headers)).await)
     });
     let problems = changed.await.unwrap_or_else(|error| Err(error.into())).map_err(refusal)?;
     Ok(Json(json!({"problems": problems})))
@@ -115,6 +122,7 @@ async fn reload(State(transport): State<Arc<DevTransport>>) -> JsonResult {
 
 async fn relay(
     State(transport): State<Arc<DevTransport>>,
+    headers: HeaderMap,
     Json(requests): Json<Vec<RelayedRequest>>,
 ) -> JsonResult {
     if requests.len() > RELAYED_REQUESTS_MAX {
@@ -125,19 +133,20 @@ async fn relay(
     }
     let network = DevNetwork::read(&transport.dir).map_err(refusal)?;
     let responses =
-        join_all(requests.into_iter().map(|request| relay_one(&network, request))).await;
+        join_all(requests.into_iter().map(|request| relay_one(&network, request, token(&headers))))
+            .await;
     Ok(Json(responses.into()))
 }
 
 /// Returns the response's status and body. The status is 0 if the node did not respond.
-async fn relay_one(network: &DevNetwork, request: RelayedRequest) -> Value {
+async fn relay_one(network: &DevNetwork, request: RelayedRequest, token: Option<&str>) -> Value {
     let allowed = RELAYED.into_iter().find(|(method, start)| {
         method.as_str() == request.method && request.path.starts_with(start)
     });
     let Some((method, _)) = allowed else {
         return json!({"status": 400, "body": "this request cannot be relayed"});
     };
-    match network.request(request.node, method, &request.path, request.body).await {
+    match network.request(request.node, method, &request.path, request.body, token).await {
         Ok(response) => json!({"status": response.status().as_u16(), "body": response.body()}),
         Err(error) => json!({"status": 0, "body": error.to_string()}),
     }

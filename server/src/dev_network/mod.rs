@@ -13,7 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use axum::http::{Method, Request, Response};
+use axum::http::header::AUTHORIZATION;
+use axum::http::{Method, Request, Response, StatusCode};
 use futures::future::join_all;
 use quorate_client::atomic_file;
 use quorate_tls::{CertificateOwner, Credentials};
@@ -26,6 +27,8 @@ use crate::http_client;
 /// The name of the file in a cluster's directory.
 pub const NETWORK_FILE: &str = "dev-network.json";
 pub(crate) const RELOAD_PATH: &str = "/console/data/dev/reload";
+/// Ends the problem of a node that has denied a reload.
+pub const TOKEN_HINT: &str = "it needs an administrator's access token";
 const DELAY_MAX_MS: u64 = 5_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -73,6 +76,10 @@ fn check_node(node: u64, nodes: u64) -> Result<(), String> {
         return Err(format!("invalid node {node}: the cluster has the nodes 1 to {nodes}"));
     }
     Ok(())
+}
+
+fn is_denied(response: &Response<String>) -> bool {
+    matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
 fn invalid_input(problem: String) -> io::Error {
@@ -197,11 +204,16 @@ impl DevNetwork {
     }
 
     /// Makes all nodes but the `skipped` ones apply the file. Returns a problem for each that did not confirm it.
-    pub async fn reload_nodes(&self, skipped: &[u64]) -> Vec<String> {
+    /// `token` is the caller's access token, for a cluster with authentication.
+    pub async fn reload_nodes(&self, skipped: &[u64], token: Option<&str>) -> Vec<String> {
         let nodes = (1..=self.nodes.len()).filter(|node| !skipped.contains(&(*node as u64)));
         let reloads = nodes.map(|node| async move {
-            let problem = match self.request(node, Method::POST, RELOAD_PATH, String::new()).await {
+            let reload = self.request(node, Method::POST, RELOAD_PATH, String::new(), token);
+            let problem = match reload.await {
                 Ok(response) if response.status().is_success() => return None,
+                Ok(response) if is_denied(&response) => {
+                    format!("{}; {TOKEN_HINT}", response.status())
+                }
                 Ok(response) => format!("{} {}", response.status(), response.body().trim()),
                 Err(error) => error.to_string(),
             };
@@ -210,13 +222,30 @@ impl DevNetwork {
         join_all(reloads).await.into_iter().flatten().collect()
     }
 
-    /// Sends a request to a node's HTTP port, which no fault affects.
+    /// Sends a request to a node's HTTP port, which no fault affects. The node gets `token` only if it requires one,
+    /// because the token may be for another cluster.
     pub(crate) async fn request(
         &self,
         node: usize,
         method: Method,
         path: &str,
         body: String,
+        token: Option<&str>,
+    ) -> io::Result<Response<String>> {
+        let response = self.send(node, method.clone(), path, body.clone(), None).await?;
+        if token.is_some() && is_denied(&response) {
+            return self.send(node, method, path, body, token).await;
+        }
+        Ok(response)
+    }
+
+    async fn send(
+        &self,
+        node: usize,
+        method: Method,
+        path: &str,
+        body: String,
+        token: Option<&str>,
     ) -> io::Result<Response<String>> {
         let address = node.checked_sub(1).and_then(|index| self.nodes.get(index));
         let address = address.ok_or_else(|| io::Error::other(format!("invalid node {node}")))?;
@@ -225,7 +254,11 @@ impl DevNetwork {
             .as_ref()
             .map(|dir| Credentials::open(dir, CertificateOwner::User(self.user.clone())));
         let credentials = credentials.transpose().map_err(io::Error::other)?;
-        let request = Request::builder().method(method).uri(path).header("quorate-console", "1");
+        let mut request =
+            Request::builder().method(method).uri(path).header("quorate-console", "1");
+        if let Some(token) = token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
         tokio::time::timeout(
             REQUEST_TIMEOUT,
             http_client::send(address, credentials, request, body),

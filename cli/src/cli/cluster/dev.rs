@@ -12,7 +12,7 @@ use super::dev_faults::{self, FaultCommand};
 use super::dev_test::{self, TestArgs};
 use crate::cli::error::CliError;
 use crate::cli::global::ENDPOINT_DEFAULT;
-use crate::cli::output::Output;
+use crate::cli::global::GlobalArgs;
 use crate::cli::saved_context::SavedContexts;
 use crate::cli::signal::stop_signals;
 use crate::dev::{self, Console, DEV_USER, DevOptions, Topology};
@@ -62,13 +62,13 @@ enum DevCommand {
     Fault(FaultCommand),
 }
 
-pub(in crate::cli) async fn run(args: DevArgs, output: Output) -> Result<(), CliError> {
+pub(in crate::cli) async fn run(args: DevArgs, global: GlobalArgs) -> Result<(), CliError> {
     let is_test = matches!(args.command, Some(DevCommand::Test(_)));
     let dir =
         args.dir.unwrap_or_else(|| if is_test { "quorate-test" } else { "quorate-dev" }.into());
     match args.command {
-        Some(DevCommand::Test(test)) => return dev_test::run(test, &dir, output).await,
-        Some(DevCommand::Fault(command)) => return dev_faults::run(command, &dir, output).await,
+        Some(DevCommand::Test(test)) => return dev_test::run(test, &dir, global.output()).await,
+        Some(DevCommand::Fault(command)) => return dev_faults::run(command, &dir, global).await,
         None => {}
     }
 

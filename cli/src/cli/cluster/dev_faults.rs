@@ -5,14 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_server::dev_network::{ClientFault, DevNetwork, LinkChange, LinkFault, NETWORK_FILE};
+use quorate_server::dev_network::{
+    ClientFault, DevNetwork, LinkChange, LinkFault, NETWORK_FILE, TOKEN_HINT,
+};
 use quorate_types::parse_duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
-use crate::cli::output::Output;
+use crate::cli::global::GlobalArgs;
 use crate::dev::{Action, PROCESSES_FILE, ProcessFault, Processes, is_running};
 
 /// Maximum time for a restarted node to open its ports.
@@ -115,8 +117,10 @@ fn describe_all(network: &DevNetwork, processes: &Processes) -> String {
 pub(super) async fn run(
     command: FaultCommand,
     dir: &Path,
-    mut output: Output,
+    global: GlobalArgs,
 ) -> Result<(), CliError> {
+    let (mut output, token) = (global.output(), global.with_saved_context(false)?.access_token()?);
+    let token = token.as_ref().map(|token| token.0.as_str());
     if !is_running(dir) {
         let message = format!("no `quorate dev` is running in {}", dir.display());
         return Err(CliError::refused(
@@ -146,10 +150,16 @@ pub(super) async fn run(
     }
     let processes = read_processes()?;
     let stopped = Vec::from_iter(processes.faults.keys().copied());
-    let mut problems = network.reload_nodes(&stopped).await;
-    while !problems.is_empty() && Instant::now() < deadline {
+    let mut problems = network.reload_nodes(&stopped, token).await;
+    let is_denied = |problems: &[String]| problems.iter().any(|it| it.ends_with(TOKEN_HINT));
+    while !problems.is_empty() && !is_denied(&problems) && Instant::now() < deadline {
         sleep(START_POLL_INTERVAL).await;
-        problems = network.reload_nodes(&stopped).await;
+        problems = network.reload_nodes(&stopped, token).await;
+    }
+    if is_denied(&problems) {
+        let hint = "repeat the command after `quorate login`, or with QUORATE_ACCESS_TOKEN; until then, the nodes \
+                    do not apply the change";
+        return Err(CliError::refused(Exit::Failed, problems.join("; "), hint));
     }
     let json =
         json!({"links": network.links, "processes": processes.faults, "clients": network.clients});
