@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_client::SESSION_BEGIN;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_proto::v1::pipeline_response::Response;
 use quorate_proto::v1::{self, expect::State, operation::Operation};
-use quorate_types::{Copies, Ladder, Level, stable_hash};
+use quorate_types::{Ladder, Level, stable_hash};
 
 use super::history::Key;
+use super::permits::{Demand, LONE_REPLICA};
 
 /// What etcd calls the level `stale`.
 pub(super) const ETCD_STALE_LEVEL: &str = "serializable";
@@ -104,6 +106,12 @@ impl Reply {
         matches!(self, Self::Served(response, _) if response.receipt().is_some_and(|it| it.rung > 0))
     }
 
+    /// The session token in its receipt; empty if there is none.
+    pub(super) fn session_token(&self) -> &[u8] {
+        let Self::Served(response, _) = self else { return &[] };
+        response.receipt().map_or(&[], |receipt| &receipt.session_token[..])
+    }
+
     /// Whether the call was served and its condition, if any, held.
     pub(super) fn has_succeeded(&self) -> bool {
         let Self::Served(response, _) = self else { return false };
@@ -171,12 +179,6 @@ impl Call {
     pub(super) fn is_housekeeping(&self) -> bool {
         matches!(self.request, Request::LeaseKeepAlive(_) | Request::Outcome(_))
             || self.role == Role::QueueCheck
-    }
-
-    /// Whether it looks like the read with which a client library searches for a better node, after a fallback.
-    pub(super) fn may_be_probe(&self) -> bool {
-        let rungs = self.ladder.as_ref().map_or(&[][..], |ladder| &ladder.0);
-        matches!((&self.request, rungs), (Request::Get(_), [rung]) if rung.budget.is_some())
     }
 
     pub(super) fn keyspace(&self) -> &str {
@@ -268,40 +270,33 @@ impl Call {
         self.request.is_write() && !self.is_about_lease()
     }
 
-    /// The last rung of its ladder.
-    fn weakest_level(&self) -> Option<Level> {
-        Some(self.ladder.as_ref()?.rungs().last()?.level)
+    /// Its session token; empty if it has none, or begins a session.
+    pub(super) fn session_token(&self) -> &[u8] {
+        let token = self.request.consistency().map(|it| &it.session_token);
+        token.filter(|token| **token != SESSION_BEGIN).map_or(&[], |token| &token[..])
     }
 
-    /// Whether it carries a session token, and so would wait for a replica that is up to date.
-    pub(super) fn has_session(&self) -> bool {
-        self.request.consistency().is_some_and(|it| !it.session_token.is_empty())
+    /// Whether its keyspace determines its level.
+    pub(super) fn has_default_level(&self) -> bool {
+        self.ladder.is_none()
+            && !self.is_about_lease()
+            && !matches!(self.request, Request::CompareAndSet(_) | Request::Txn(_))
+    }
+
+    /// What it needs from the cluster. `default_level` is that of its keyspace, if known.
+    pub(super) fn demand(&self, default_level: Option<Level>) -> Demand {
+        let default_level = default_level.filter(|_| self.has_default_level());
+        let levels = match (&self.request, &self.ladder) {
+            (Request::AwaitConverged(_), _) => Vec::new(),
+            (_, Some(ladder)) => ladder.rungs().iter().map(|rung| rung.level).collect(),
+            (_, None) => vec![default_level.unwrap_or(Level::Linearizable)],
+        };
+        Demand { is_write: self.request.is_write(), levels }
     }
 
     /// Whether it is a read that one replica may serve from old data.
     pub(super) fn accepts_stale_data(&self) -> bool {
-        let is_weak = |level| match level {
-            Level::Stale | Level::Bounded(_) => true,
-            Level::Eventual { copies, .. } => is_single_copy(copies),
-            Level::Linearizable | Level::Session => false,
-        };
-        !self.request.is_write() && !self.has_session() && self.weakest_level().is_some_and(is_weak)
-    }
-
-    /// Whether the smaller side of a partition may serve it. `default_level` is that of its keyspace, if known.
-    pub(super) fn accepts_minority(&self, default_level: Option<Level>) -> bool {
-        !self.has_session()
-            && !self.needs_all_replicas()
-            && matches!(
-                self.weakest_level().or(default_level),
-                Some(Level::Eventual { copies, strict, .. }) if !strict || is_single_copy(copies)
-            )
-    }
-
-    /// Whether it waits for every replica.
-    pub(super) fn needs_all_replicas(&self) -> bool {
-        matches!(self.request, Request::AwaitConverged(_))
-            || matches!(self.weakest_level(), Some(Level::Eventual { copies: Copies::All, .. }))
+        !self.request.is_write() && LONE_REPLICA.serves(&self.demand(None))
     }
 
     /// How the call tries to take a lock, if it does.
@@ -327,10 +322,6 @@ impl Call {
             ttl: Duration::from_millis(ttl_ms),
         })
     }
-}
-
-const fn is_single_copy(copies: Copies) -> bool {
-    matches!(copies, Copies::One | Copies::Count(1) | Copies::Local)
 }
 
 /// The key of an operation in a batch or transaction.

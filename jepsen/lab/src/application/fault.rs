@@ -9,7 +9,7 @@ use std::str::FromStr;
 pub enum FaultKind {
     /// Weak reads go to a replica that has missed the latest writes.
     Lag,
-    /// Eventual writes of a key alternate between the two sides of a partition.
+    /// The requests for a key go to different sides of a partition, if their levels permit it.
     SplitBrain,
     /// Writes are delayed, so that they overlap those of other clients.
     SlowWrites,
@@ -60,7 +60,7 @@ impl FaultKind {
     pub(super) const fn description(self) -> &'static str {
         match self {
             Self::Lag => "weak reads go to a replica that has missed the latest writes",
-            Self::SplitBrain => "eventual requests alternate between the sides of a partition",
+            Self::SplitBrain => "the requests for a key go to different sides of a partition",
             Self::SlowWrites => "writes are delayed",
             Self::StalledHolder => "a lock's holder is delayed until it has lost the lock",
             Self::LostResponses => "writes are applied, but their responses are lost",
@@ -76,16 +76,11 @@ impl FaultKind {
         !matches!(self, Self::SlowWrites | Self::StalledHolder | Self::LostResponses)
     }
 
-    /// The size of its cluster. A sloppy quorum on both sides of a partition needs stand-ins.
-    pub(super) const fn nodes(self) -> usize {
-        if matches!(self, Self::SplitBrain) { 5 } else { 3 }
-    }
-
     /// Why a command is immune to it.
     pub(super) const fn obstacle(self) -> &'static str {
         match self {
             Self::Lag => "no read that accepts stale data follows a write within 1.5 s",
-            Self::SplitBrain => "no write accepts a minority",
+            Self::SplitBrain => "no request accepts a minority with stand-ins",
             Self::StalledHolder => "no write is under a lock that another request tries",
             Self::SlowWrites | Self::LostResponses => "the command writes nothing",
             Self::Minority | Self::Partition | Self::Kill | Self::Pause => {
@@ -110,7 +105,14 @@ impl FromStr for FaultKind {
 pub(super) enum Trial {
     /// A lagging replica may lack a key altogether.
     MissedCreation,
+    /// The writes of a key alternate between the sides of a partition.
     SplitBrain,
+    /// A primary and its stand-ins serve a read, after a write on the other side.
+    MinorityRead,
+    /// They accept a write, and the other side serves a read.
+    MinorityWrite,
+    /// Stand-ins alone accept a write, and the primaries serve a read.
+    HintedWrite,
     SlowWrites,
     StalledHolder,
     /// A write loses one response.
@@ -126,9 +128,12 @@ pub(super) enum Trial {
 }
 
 impl Trial {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::MissedCreation,
         Self::SplitBrain,
+        Self::MinorityRead,
+        Self::MinorityWrite,
+        Self::HintedWrite,
         Self::SlowWrites,
         Self::StalledHolder,
         Self::SingleLoss,
@@ -143,7 +148,9 @@ impl Trial {
     pub(super) const fn fault(self) -> FaultKind {
         match self {
             Self::MissedCreation | Self::MissedUpdate => FaultKind::Lag,
-            Self::SplitBrain => FaultKind::SplitBrain,
+            Self::SplitBrain | Self::MinorityRead | Self::MinorityWrite | Self::HintedWrite => {
+                FaultKind::SplitBrain
+            }
             Self::SlowWrites => FaultKind::SlowWrites,
             Self::StalledHolder => FaultKind::StalledHolder,
             Self::SingleLoss | Self::LastingLoss => FaultKind::LostResponses,
@@ -151,6 +158,15 @@ impl Trial {
             Self::Partition => FaultKind::Partition,
             Self::Kill => FaultKind::Kill,
             Self::Pause => FaultKind::Pause,
+        }
+    }
+
+    /// The size of its cluster. A sloppy quorum on both sides of a partition needs stand-ins, and `all` needs more.
+    pub(super) const fn nodes(self) -> usize {
+        match self {
+            Self::SplitBrain => 5,
+            Self::MinorityRead | Self::MinorityWrite | Self::HintedWrite => 6,
+            _ => 3,
         }
     }
 
@@ -168,6 +184,7 @@ impl Trial {
         match self {
             Self::MissedCreation | Self::MissedUpdate | Self::SingleLoss => 256,
             Self::SplitBrain | Self::SlowWrites => 64,
+            Self::MinorityRead | Self::MinorityWrite | Self::HintedWrite => 64,
             Self::StalledHolder => 4,
             _ => 0,
         }
@@ -178,6 +195,7 @@ impl Trial {
         match self {
             Self::MissedCreation | Self::MissedUpdate | Self::SingleLoss => 4,
             Self::SplitBrain | Self::SlowWrites => 2,
+            Self::MinorityRead | Self::MinorityWrite | Self::HintedWrite => 4,
             _ => 1,
         }
     }
@@ -187,6 +205,7 @@ impl Trial {
         match self {
             // These end after a time, or cost none.
             Self::MissedCreation | Self::MissedUpdate => usize::MAX,
+            Self::MinorityRead | Self::MinorityWrite | Self::HintedWrite => usize::MAX,
             Self::SingleLoss => 20,
             Self::SlowWrites => 8,
             _ => self.extra_hits(),

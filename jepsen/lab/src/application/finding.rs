@@ -63,9 +63,7 @@ impl FindingKind {
             Self::MissedOwnWrite => "A client did not see its own acknowledged write.",
             Self::StaleRead => "A read missed a write that had been acknowledged before it began.",
             Self::UnknownOutcome => "A client never learned whether its write took effect.",
-            Self::Refused => {
-                "A request could not be served at its level. Clients may have retried it."
-            }
+            Self::Refused => "A request could not be served at its level, and no retry succeeded.",
         }
     }
 

@@ -5,7 +5,8 @@
 //! test meets behaviour that is rare in production. MonkeyDB (Biswas et al., OOPSLA 2021) has the same aim, but computes
 //! weak responses in a mock.
 //!
-//! `coverage` decides which requests the faults hit, and how many runs that takes.
+//! `permits` derives from the levels of requests which faults can affect them. `coverage` decides which requests the faults
+//! hit, and how many runs that takes.
 //!
 //! The proxy records a `history`, in which `analysis` finds anomalies. `probes` measure what other levels would have
 //! served. The command is never replayed at other levels, because it branches on what it reads.
@@ -24,6 +25,7 @@ mod junit;
 mod locks;
 mod masking;
 mod page;
+mod permits;
 mod probes;
 mod proxy;
 mod report;

@@ -40,7 +40,7 @@ fn table(headings: &str, rows: impl Iterator<Item = String>) -> String {
 }
 
 pub(super) fn html(report: &Report) -> String {
-    let (outcome, class) = (report.outcome_name(), report.outcome().name());
+    let (outcome, class) = (report.outcome().label(), report.outcome().name());
     let mut page = head(&format!("Application test: {outcome}"), STYLE);
     page += &format!(
         "<body><header><h1>Application test <b class=\"badge {class}\">{outcome}</b></h1>\
@@ -83,7 +83,7 @@ pub(super) fn html(report: &Report) -> String {
     }
     page += &section("groups", "By key prefix and level", &groups(report));
     if !report.probes.is_empty() {
-        page += &section("probes", "What each level would have served", &probes(report));
+        page += &section("probes", "What each level serves in an outage", &probes(report));
     }
     page + &section("runs", "Runs", &runs(report)) + "</main></body></html>\n"
 }
@@ -172,23 +172,27 @@ fn groups(report: &Report) -> String {
 fn probes(report: &Report) -> String {
     let levels = Probe::ALL.map(|probe| format!("<th>{}<br>{}", probe.operation(), probe.level()));
     let rows = report.probes.iter().map(|(fault, tallies)| {
-        let cells = Probe::ALL.map(|probe| {
-            let tally = tallies.get(&probe).copied().unwrap_or_default();
-            let share = (tally.sent > 0).then(|| tally.served as f64 / tally.sent as f64);
-            let slowest = time(tally.slowest.as_secs_f64() * 1e3);
+        let row = |what: &str, cells: [String; Probe::ALL.len()]| {
+            let fault = fault.name();
             format!(
-                "<td>{} <span class=\"soft\">of {}<br>within {slowest}</span>",
-                percent(share),
-                tally.sent
+                "<tr><td class=\"left\">{fault}<td class=\"left\">{what}<td>{}",
+                cells.join("<td>")
             )
+        };
+        let lasting = report.lasting.get(fault).into_iter().flatten().map(|side| {
+            let shares = Probe::ALL.map(|it| percent(side.shares.get(&it).map(|it| it.served)));
+            row(&format!("lasting: served by {}", side.name), shares)
         });
-        format!("<tr><td class=\"left\">{}{}", fault.name(), cells.concat())
+        let delays = Probe::ALL.map(|it| tallies.get(&it).copied().unwrap_or_default().delay());
+        String::from_iter(lasting) + &row("short: delay", delays)
     });
     let timeout = time(TIMEOUT_DEFAULT.as_secs_f64() * 1e3);
-    table(&format!("<th class=\"left\">fault{}", levels.concat()), rows)
+    table(&format!("<th class=\"left\">fault<th class=\"left\">outage{}", levels.concat()), rows)
         + &format!(
-            "<p class=\"note\">When a fault affected a request, another client sent one request at each level to the \
-             same node, with a timeout of {timeout}, retries and, except under <code>minority</code>, failover.</p>"
+            "<p class=\"note\">The shares of keys in a lasting outage are predicted for the test's cluster; \
+             <code>quorate explain --if-partitioned</code> predicts them for yours. The delays were measured: when a \
+             fault affected a request, another client sent one request at each level to the same node, with a timeout \
+             of {timeout}, retries and, except under <code>minority</code>, failover.</p>"
         )
 }
 

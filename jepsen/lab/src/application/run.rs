@@ -13,7 +13,7 @@ use super::command::{self, Ending};
 use super::coverage::{RunPlan, Targets, Tracked};
 use super::fault::{FaultKind, Trial};
 use super::history::{Access, Action, Event, Guard, History, Key, Outcome, Value};
-use super::probes::{Probes, Tallies};
+use super::probes::{LastingSide, Probes, Tallies};
 use super::proxy::{Listeners, Proxy};
 use super::testbed::Testbed;
 use super::{COMMAND_LOG, Signals, TestOptions};
@@ -39,6 +39,8 @@ pub(super) struct RunResult {
     pub(super) took: Duration,
     pub(super) history: History,
     pub(super) probes: Tallies,
+    /// What its fault would serve if it lasted.
+    pub(super) lasting: Option<Vec<LastingSide>>,
 }
 
 /// One run of the command.
@@ -59,7 +61,7 @@ impl Run<'_> {
     ) -> Result<Option<(RunResult, Tracked)>, LabError> {
         let (options, fault) = (self.options, self.plan.trial.map(Trial::fault));
         let start = async {
-            let nodes = fault.map_or(NODES_DEFAULT, FaultKind::nodes);
+            let nodes = self.plan.trial.map_or(NODES_DEFAULT, Trial::nodes);
             let cluster = Cluster::start_with_etcd(nodes, &options.dir, &options.program).await?;
             let testbed = Testbed::prepare(cluster).await?;
             let probes = match fault.filter(|fault| fault.disrupts_cluster()) {
@@ -104,19 +106,26 @@ impl Run<'_> {
             };
         let took = begin.elapsed();
 
-        let probes = match probes {
+        let tallies = match &probes {
             Some(probes) => probes.finish().await,
             None => Tallies::new(),
         };
         proxy.drain().await;
         proxy.end_faults().await;
         proxy.record_secrets().await;
+        let lasting = match &probes {
+            Some(probes) => probes.predict().await,
+            None => None,
+        };
         let mut history = std::mem::take(&mut *proxy.history());
         read_siblings(testbed, &mut history).await;
         let output = logs::read_end(&self.options.dir.join(COMMAND_LOG), OUTPUT_MAX_BYTES)
             .unwrap_or_default();
         let output = String::from_utf8_lossy(&output).into_owned();
-        Ok(Some((RunResult { failure, output, took, history, probes }, proxy.tracked())))
+        Ok(Some((
+            RunResult { failure, output, took, history, probes: tallies, lasting },
+            proxy.tracked(),
+        )))
     }
 }
 

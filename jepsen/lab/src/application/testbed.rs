@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_client::Client;
+use bytes::Bytes;
+use quorate_client::{Admin, Client};
 use quorate_proto::etcd::etcdserverpb::RangeRequest;
 use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
 use quorate_types::{Api, KeyspaceOptions, Mode};
@@ -13,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
 
+use super::call::Call;
 use super::http2::channel;
 use crate::cluster::{Cluster, POLL_INTERVAL, READY_KEY};
 use crate::error::LabError;
@@ -52,6 +54,7 @@ pub(super) struct Testbed {
     /// The other replicas of that keyspace.
     pub(super) followers: Vec<usize>,
     pub(super) started: Instant,
+    admin: Admin,
     state: tokio::sync::Mutex<State>,
     earliest_healing: Mutex<Instant>,
     /// `None` once the run is over.
@@ -117,6 +120,7 @@ impl Testbed {
             leader: range.leader as usize,
             followers: replicas.map(|it| it.node as usize).collect(),
             started: Instant::now(),
+            admin,
             state: tokio::sync::Mutex::default(),
             earliest_healing: Mutex::new(Instant::now()),
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -127,6 +131,20 @@ impl Testbed {
     /// A client of all nodes, which bypasses the proxy.
     pub(super) fn client(&self, keyspace: &str) -> Result<Client, LabError> {
         self.cluster.client(&self.cluster.endpoints(), keyspace, REQUEST_TIMEOUT)
+    }
+
+    /// The primaries of a call's key: its leader, and then the others in ascending order. Those of the keyspace
+    /// `default` if the key is invalid, or no node responds. Never empty.
+    pub(super) async fn primaries(&self, call: &Call) -> Vec<usize> {
+        let key = Some(Bytes::copy_from_slice(call.key())).filter(|key| !key.is_empty());
+        let mut holders =
+            self.admin.explain(call.keyspace(), key).await.unwrap_or_default().holders;
+        holders.retain(|it| it.primary);
+        holders.sort_by_key(|it| (!it.leader, it.node));
+        if holders.is_empty() {
+            return [&[self.leader], &self.followers[..]].concat();
+        }
+        holders.iter().map(|it| it.node as usize).collect()
     }
 
     /// A connection to a node's port for etcd's clients, which bypasses the proxy.

@@ -97,18 +97,7 @@ fn steps(
 ) -> Vec<Step> {
     let start = events.iter().map(|(_, event)| event.begin).min().unwrap_or_default();
     let ms = |time: Duration| (time - start).as_millis() as u64;
-    let mut clients = Vec::new();
     let step = |&(key, event): &(&Key, &Event)| {
-        let client = history.client_of(event).map(|client| {
-            if !clients.contains(&client) {
-                clients.push(client);
-            }
-            clients
-                .iter()
-                .zip('A'..)
-                .find_map(|(it, name)| (*it == client).then_some(name))
-                .unwrap_or('?')
-        });
         let values = describe_values(
             &event.access.values,
             event.access.action != Action::Other && history.is_secret(key),
@@ -116,7 +105,7 @@ fn steps(
         Step {
             begin_ms: ms(event.begin),
             end_ms: ms(event.end),
-            client: client.map_or("lab".to_owned(), String::from),
+            client: history.client_name(event),
             node: event.node,
             request: mask(&describe_request(event, key, &values), &environment_secrets()),
             result: mask(&describe_result(event, key, &values), &environment_secrets()),

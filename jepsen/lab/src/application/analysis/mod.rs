@@ -25,7 +25,7 @@ pub(super) struct Anomaly<'a> {
     pub(super) related: Vec<&'a Event>,
     /// For a read: the time since the first write that it missed was acknowledged.
     pub(super) age: Option<Duration>,
-    /// For a refusal: whether a later attempt was served.
+    /// For a refusal: whether a later request was served.
     pub(super) is_recovered: bool,
 }
 

@@ -8,11 +8,21 @@ use crate::application::history::{Access, Value};
 
 /// Parses events of the form `BEGIN-END CLIENT ACTION VALUES [FLAG...]`, with times in milliseconds.
 fn found(events: &[&str]) -> Vec<&'static str> {
+    let history = history_of(events);
+    anomalies(&history).flat_map(|(_, anomalies)| anomalies).map(|it| it.kind.name()).collect()
+}
+
+fn history_of(events: &[&str]) -> History {
     let mut history = History::default();
     let mut events = Vec::from_iter(events.iter().map(|text| event(text)));
     events.sort_by_key(|event| event.end);
-    events.into_iter().for_each(|event| history.add("default", event));
-    anomalies(&history).flat_map(|(_, anomalies)| anomalies).map(|it| it.kind.name()).collect()
+    for event in events {
+        history.calls += 1;
+        if let Some(event) = history.merge_attempts("default", event) {
+            history.add("default", event);
+        }
+    }
+    history
 }
 
 fn event(text: &str) -> Event {
@@ -117,6 +127,30 @@ fn an_outcome_is_unknown_unless_a_retry_resolves_it() {
     assert_eq!(found(&["0-1 a put 1 lost id", "2-3 a put 1"]), ["unknown-outcome"]);
     assert_eq!(found(&["0-1 a put 1 lost id", "2-3 a put 1 id"]), NONE);
     assert_eq!(found(&["0-1 a put 1 refused"]), ["refused"]);
+}
+
+#[test]
+fn a_refusal_that_a_retry_follows_is_no_request() {
+    for (events, calls, findings) in [
+        (&["0-1 a get - refused", "9-10 a get - refused", "20-21 b get -"][..], 1, 0),
+        (&["0-1 a put 1 refused id", "4000-4001 b put 1 id"], 1, 0),
+        (&["0-9 a get - refused lost", "4-5 b get -"], 1, 0),
+        (&["0-1 a get - refused", "9-10 a get - refused"], 1, 1),
+        (&["0-1 a get - refused", "4000-4001 a get -"], 2, 1),
+        (&["0-1 a put 1 refused", "2-3 a put 2"], 2, 1),
+        (&["0-9 a get - refused", "4-5 b get -"], 2, 1),
+    ] {
+        assert_eq!(found(events), vec!["refused"; findings], "{events:?}");
+        assert_eq!(history_of(events).calls, calls, "{events:?}");
+    }
+}
+
+#[test]
+fn clients_are_named_in_the_order_of_their_first_requests() {
+    let events = Vec::from_iter(('0'..='K').zip(0..).map(|(it, at)| format!("{at}-99 {it} get -")));
+    let history = history_of(&Vec::from_iter(events.iter().map(String::as_str)));
+    let names = [27, 0, 25].map(|index| history.client_name(&event(&events[index])));
+    assert_eq!(names, ["AB", "A", "Z"]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod goals;
 mod shape;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod trace;
 mod tracker;
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use quorate_types::Level;
 
-use crate::application::call::{Api, Call, Reply, Role, Source, WriteId};
+use super::tokens::{Lineage, Token};
+use crate::application::call::{Api, Call, Role, Source, WriteId};
 use crate::application::fault::{Trial, Trials};
-use crate::application::history::{EVENTS_MAX, KEYS_MAX_BYTES, Key};
+use crate::application::history::{EVENTS_MAX, Exchange, KEYS_MAX_BYTES, Key};
 use crate::application::locks::Locks;
+use crate::application::permits::{Demand, SEPARATIONS, SPLIT_MINORITY};
 
 /// Maximum number of distinct uses of a key.
 const USES_MAX: usize = 32;
@@ -51,7 +53,16 @@ pub(super) struct KeyTrace {
     pub(super) is_shared: bool,
     first_source: Source,
     writes: usize,
-    written_at: Option<Duration>,
+    latest_write: Option<Write>,
+}
+
+/// The latest write of a key.
+#[derive(Clone)]
+struct Write {
+    at: Duration,
+    demand: Demand,
+    /// The session token of its receipt.
+    token: Option<Token>,
 }
 
 impl KeyTrace {
@@ -74,6 +85,8 @@ pub(super) struct Visit {
     /// What is known about the request's sensitivity before it is sent.
     pub(super) sensitivity: Trials,
     pub(super) follows_read: bool,
+    /// Whether it is a read whose session token makes it wait for the key's latest write.
+    pub(super) awaits_write: bool,
 }
 
 /// The keys of one run, in the order of their first use.
@@ -85,10 +98,11 @@ pub(in crate::application) struct Trace {
     recent_writes: VecDeque<usize>,
     /// The keys and prefixes that were read, and not written since.
     recent_reads: VecDeque<Key>,
-    /// When a request last needed all replicas, which ends any lag.
-    pub(super) converged_at: Option<Duration>,
-    default_levels: HashMap<String, Level>,
-    has_fallen_back: bool,
+    /// For each of the [`SEPARATIONS`], when a request last needed it to end.
+    pub(super) healed_at: [Duration; SEPARATIONS.len()],
+    /// By keyspace, and by whether they are for writes.
+    pub(super) default_levels: HashMap<(String, bool), Level>,
+    tokens: Lineage,
 }
 
 fn push_recent<T>(recent: &mut VecDeque<T>, item: T) {
@@ -96,21 +110,56 @@ fn push_recent<T>(recent: &mut VecDeque<T>, item: T) {
     recent.push_front(item);
 }
 
+fn default_level_key(call: &Call) -> (String, bool) {
+    (call.keyspace().to_owned(), call.request.is_write())
+}
+
 impl Trace {
     /// Notes a call that arrives at `now`. Returns no visit for a call that libraries send on timers.
     pub(super) fn begin(&mut self, call: &Call, locks: &Locks, now: Duration) -> Vec<Visit> {
-        let is_probe = self.has_fallen_back && call.may_be_probe();
-        if is_probe || call.is_housekeeping() || locks.is_checked_by(call) {
+        if call.is_housekeeping() || locks.is_checked_by(call) {
             return Vec::new();
         }
-        if call.needs_all_replicas() {
-            self.converged_at = Some(now);
-        }
         let lock = locks.held_by(call).map(|hold| hold.lock);
-        call.keys()
-            .into_iter()
-            .filter_map(|named| self.visit(call, named, lock.as_ref(), now))
-            .collect()
+        let keys = call.keys().into_iter();
+        let visits = keys.filter_map(|named| self.visit(call, named, lock.as_ref(), now)).collect();
+        let demand = self.demand(call);
+        for (separation, healed_at) in SEPARATIONS.iter().zip(&mut self.healed_at) {
+            if separation.blocks(&demand) {
+                *healed_at = now;
+            }
+        }
+        visits
+    }
+
+    /// What a call needs from the cluster, as far as the default levels are known.
+    pub(super) fn demand(&self, call: &Call) -> Demand {
+        let default_level = self.default_levels.get(&default_level_key(call));
+        call.demand(default_level.copied())
+    }
+
+    /// Whether a call may go to either side of [`Trial::SplitBrain`]. With a token, it would wait for the other side.
+    pub(super) fn can_split(&self, call: &Call) -> bool {
+        call.session_token().is_empty() && SPLIT_MINORITY.serves(&self.demand(call))
+    }
+
+    fn awaits_write(&self, call: &Call, key: &KeyTrace) -> bool {
+        let written = key.latest_write.as_ref().and_then(|write| write.token);
+        let tokens = Token::new(call.session_token()).zip(written);
+        !call.writes_keys() && tokens.is_some_and(|(sent, it)| self.tokens.covers(sent, it))
+    }
+
+    /// The trial that makes a read miss the latest write of its key.
+    fn separating_trial(&self, call: &Call, key: &KeyTrace, now: Duration) -> Option<Trial> {
+        let write = key.latest_write.as_ref().filter(|it| now.saturating_sub(it.at) < LAG_MAX)?;
+        if call.request.is_write() || self.awaits_write(call, key) {
+            return None;
+        }
+        let read = self.demand(call);
+        let mut separations = SEPARATIONS.iter().zip(self.healed_at);
+        separations
+            .find(|(it, healed_at)| write.at >= *healed_at && it.separates(&write.demand, &read))
+            .map(|(it, _)| it.trial)
     }
 
     fn visit(
@@ -125,9 +174,11 @@ impl Trace {
         let key = covered.or_else(|| self.index_of(&named, call.source))?;
         let follows_read = self.recent_reads.iter().any(|read| read.is_prefix_of(&named));
         let mut sensitivity = self.sensitivity(call, &self.keys[key], follows_read, now);
+        let (awaits_write, demand) = (self.awaits_write(call, &self.keys[key]), self.demand(call));
         let trace = &mut self.keys[key];
         if call.writes_keys() {
-            (trace.writes, trace.written_at) = (trace.writes + 1, Some(now));
+            trace.writes += 1;
+            trace.latest_write = Some(Write { at: now, demand, token: None });
             push_recent(&mut self.recent_writes, key);
             self.recent_reads.retain(|read| *read != named);
         } else if call.role == Role::Plain && !named.name.is_empty() {
@@ -156,7 +207,7 @@ impl Trace {
         usage.sensitivity.extend(sensitivity);
         usage.lock = lock.cloned().or(usage.lock.take());
         sensitivity.add_if(Trial::StalledHolder, lock.is_some());
-        Some(Visit { key, usage: index, sensitivity, follows_read })
+        Some(Visit { key, usage: index, sensitivity, follows_read, awaits_write })
     }
 
     fn index_of(&mut self, key: &Key, source: Source) -> Option<usize> {
@@ -170,7 +221,7 @@ impl Trace {
                 is_shared: false,
                 first_source: source,
                 writes: 0,
-                written_at: None,
+                latest_write: None,
             });
         }
         self.indexes.get(key).copied()
@@ -188,13 +239,12 @@ impl Trace {
             trials.add_if(Trial::SlowWrites, is_from_now && follows_read);
             return trials;
         }
-        let can_lag = call.accepts_stale_data()
-            && key.written_at > self.converged_at
-            && key.written_at.is_some_and(|at| now.saturating_sub(at) < LAG_MAX);
-        trials.add_if(Trial::MissedCreation, can_lag);
-        trials.add_if(Trial::MissedUpdate, can_lag && key.writes > 1);
-        let (writes, level) = (call.writes_keys(), self.default_levels.get(call.keyspace()));
-        trials.add_if(Trial::SplitBrain, writes && call.accepts_minority(level.copied()));
+        if let Some(trial) = self.separating_trial(call, key, now) {
+            trials.add_if(trial, true);
+            trials.add_if(Trial::MissedUpdate, trial == Trial::MissedCreation && key.writes > 1);
+        }
+        let writes = call.writes_keys();
+        trials.add_if(Trial::SplitBrain, writes && self.can_split(call));
         trials.add_if(Trial::SlowWrites, writes);
         trials.add_if(Trial::SingleLoss, writes);
         trials.add_if(Trial::LastingLoss, writes && call.write_id.is_some());
@@ -205,14 +255,28 @@ impl Trace {
     }
 
     /// Notes the result of a call.
-    pub(super) fn end(&mut self, call: &Call, visits: &[Visit], reply: &Reply, is_delivered: bool) {
-        self.has_fallen_back |= reply.has_fallen_back();
-        if let (None, Some(level)) = (&call.ladder, reply.level()) {
-            self.default_levels.insert(call.keyspace().to_owned(), level);
+    pub(super) fn end(&mut self, visits: &[Visit], exchange: &Exchange<'_>) {
+        let Exchange { call, reply, begin, is_delivered, .. } = *exchange;
+        if let Some(level) = reply.level().filter(|_| call.has_default_level())
+            && self.default_levels.insert(default_level_key(call), level) != Some(level)
+        {
+            for visit in visits {
+                let trials =
+                    self.sensitivity(call, &self.keys[visit.key], visit.follows_read, begin);
+                self.keys[visit.key].usages[visit.usage].sensitivity.extend(trials);
+            }
         }
+        let token = Token::new(reply.session_token());
+        if let Some((sent, received)) = Token::new(call.session_token()).zip(token) {
+            self.tokens.add(sent, received);
+        }
+        let demand = self.demand(call);
         for visit in visits.iter().filter(|_| call.writes_keys()) {
-            let usage = &mut self.keys[visit.key].usages[visit.usage];
-            usage.sensitivity.add_if(Trial::SplitBrain, call.accepts_minority(reply.level()));
+            let key = &mut self.keys[visit.key];
+            if let Some(write) = key.latest_write.as_mut().filter(|it| it.at == begin) {
+                (write.demand, write.token) = (demand.clone(), token);
+            }
+            let usage = &mut key.usages[visit.usage];
             let is_retry = call.write_id.is_some() && call.write_id == usage.last_write;
             if is_delivered && reply.has_succeeded() && !is_retry && call.lock_attempt().is_none() {
                 (usage.writes, usage.last_write) = (usage.writes + 1, call.write_id);

@@ -10,6 +10,7 @@ use crate::application::call::Call;
 use crate::application::fault::{FaultKind, Trial};
 use crate::application::history::{Exchange, Key};
 use crate::application::locks::Locks;
+use crate::application::permits::{Demand, Separation};
 
 /// Once faults have added this much time to a run, they hit only the keys that coverage requires.
 const EXTRA_TIME_MAX: Duration = Duration::from_secs(60);
@@ -67,6 +68,10 @@ pub(in crate::application) struct Aim {
     pub(in crate::application) is_key_required: bool,
     /// The keys that it counts for.
     pub(in crate::application) keys: Vec<Key>,
+    /// What it needs from the cluster.
+    pub(in crate::application) demand: Demand,
+    /// Whether both sides of a split brain can serve it.
+    pub(in crate::application) can_split: bool,
     visits: Vec<Visit>,
 }
 
@@ -97,7 +102,11 @@ pub(in crate::application) struct Tracker {
 impl Tracker {
     /// `targets` is `None` for the run without faults.
     pub(in crate::application) fn new(targets: Option<Targets>) -> Self {
-        Self { targets, ..Self::default() }
+        let mut trace = Trace::default();
+        if let Some(targets) = &targets {
+            trace.default_levels.clone_from(&targets.baseline.trace.default_levels);
+        }
+        Self { trace, targets, ..Self::default() }
     }
 
     /// The time that faults have added to the run.
@@ -112,7 +121,7 @@ impl Tracker {
 
     /// Notes that no replica lags at `now`.
     pub(in crate::application) fn converge(&mut self, now: Duration) {
-        self.trace.converged_at = Some(now);
+        self.trace.healed_at.fill(now);
     }
 
     pub(in crate::application) fn begin(
@@ -123,7 +132,8 @@ impl Tracker {
     ) -> Aim {
         let visits = self.trace.begin(call, locks, now);
         let keys = visits.iter().map(|it| self.trace.keys[it.key].key.clone()).collect();
-        let mut aim = Aim { keys, ..Aim::default() };
+        let (demand, can_split) = (self.trace.demand(call), self.trace.can_split(call));
+        let mut aim = Aim { keys, demand, can_split, ..Aim::default() };
         if let Some(mut targets) = self.targets.take() {
             for key in &self.trace.keys[self.counterparts.len()..] {
                 self.counterparts.push(targets.baseline.counterpart(&key.key, &mut self.ordinals));
@@ -154,6 +164,10 @@ impl Tracker {
 
     fn priority(&self, targets: &mut Targets, visit: &Visit) -> Option<Priority> {
         let (trial, usage) = (targets.trial, &self.trace.keys[visit.key].usages[visit.usage]);
+        // It would wait for the end of the partition, and later reads would miss nothing.
+        if visit.awaits_write && Separation::of(trial).is_some() {
+            return None;
+        }
         let counterpart = self.counterparts[visit.key];
         let expected =
             counterpart.and_then(|it| targets.baseline.trace.keys[it].usage(&usage.operation));
@@ -220,7 +234,7 @@ impl Tracker {
         exchange: &Exchange<'_>,
         delay: Duration,
     ) {
-        self.trace.end(exchange.call, &aim.visits, exchange.reply, exchange.is_delivered);
+        self.trace.end(&aim.visits, exchange);
         let (is_affected, (latest_end, follows_fault)) =
             (exchange.route.fault.is_some(), self.latest);
         let elapsed = exchange.end.saturating_sub(latest_end);

@@ -1,8 +1,10 @@
 //! What the application did to each key in one run, in bounded memory. Values are kept as hashes and short previews.
 
 mod accesses;
+mod attempts;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -163,11 +165,11 @@ pub(super) struct History {
     pub(super) faulted_calls: usize,
     /// The number of requests that did not fit.
     pub(super) unrecorded_calls: usize,
-    /// For each source, its number of requests, and the client ID in its writes.
-    pub(super) sources: HashMap<Source, (usize, Option<u64>)>,
+    sources: HashMap<Source, SourceRecord>,
+    /// The clients in the order of their first requests. Computed after the run, when all client IDs are known.
+    client_numbers: OnceLock<HashMap<Client, usize>>,
     events: usize,
     key_bytes: usize,
-    has_fallen_back: bool,
     /// The level of requests that name none, in each keyspace that has served one.
     pub(super) default_levels: HashMap<String, Level>,
     /// All marks that each keyspace has had.
@@ -175,6 +177,13 @@ pub(super) struct History {
     masks_all: bool,
     written: HashSet<(Key, Box<[u8]>)>,
     written_bytes: usize,
+}
+
+/// What is known about one source.
+struct SourceRecord {
+    calls: usize,
+    /// The client ID in its writes.
+    client_id: Option<u64>,
 }
 
 /// A client of the application.
@@ -185,6 +194,12 @@ pub(super) enum Client {
     Other(Source),
 }
 
+/// Names a number as spreadsheets name their columns.
+fn letters(number: usize) -> String {
+    let prefix = (number / 26).checked_sub(1).map(letters).unwrap_or_default();
+    format!("{prefix}{}", char::from(b'A' + (number % 26) as u8))
+}
+
 impl History {
     /// The client that made a request; `None` for the lab.
     pub(super) fn client_of(&self, event: &Event) -> Option<Client> {
@@ -192,24 +207,34 @@ impl History {
         Some(
             self.sources
                 .get(&source)
-                .and_then(|(_, id)| *id)
+                .and_then(|it| it.client_id)
                 .map_or(Client::Other(source), Client::Writer),
         )
     }
 
+    /// The name of a request's client in all reports of the run: `A` to `Z`, then `AA` and so on, or `lab`.
+    pub(super) fn client_name(&self, event: &Event) -> String {
+        let numbers = self.client_numbers.get_or_init(|| {
+            let mut events = Vec::from_iter(self.keys.values().flatten());
+            events.sort_by_key(|event| event.begin);
+            let mut numbers = HashMap::new();
+            for client in events.into_iter().filter_map(|event| self.client_of(event)) {
+                let next = numbers.len();
+                numbers.entry(client).or_insert(next);
+            }
+            numbers
+        });
+        let number = self.client_of(event).and_then(|client| numbers.get(&client));
+        number.map_or("lab".to_owned(), |number| letters(*number))
+    }
+
     /// Whether a request was the only one on its connection, as those of a shell script are.
     pub(super) fn is_one_shot(&self, event: &Event) -> bool {
-        event
-            .source
-            .and_then(|source| self.sources.get(&source))
-            .is_some_and(|(calls, _)| *calls == 1)
+        event.source.and_then(|source| self.sources.get(&source)).is_some_and(|it| it.calls == 1)
     }
 
     pub(super) fn record(&mut self, exchange: &Exchange<'_>) {
         let Exchange { call, reply, route, .. } = exchange;
-        if self.has_fallen_back && call.may_be_probe() {
-            return;
-        }
         self.calls += 1;
         self.keep_written_values(call);
         self.faulted_calls += usize::from(route.fault.is_some());
@@ -228,10 +253,11 @@ impl History {
             Reply::Unavailable { reason, .. } => (Outcome::Refused(reason.clone()), None),
             Reply::Other => return,
         };
-        let (calls, client_id) = self.sources.entry(call.source).or_default();
-        (*calls, *client_id) = (*calls + 1, client_id.or(call.write_id.map(|(client, _)| client)));
+        let source =
+            self.sources.entry(call.source).or_insert(SourceRecord { calls: 0, client_id: None });
+        source.calls += 1;
+        source.client_id = source.client_id.or(call.write_id.map(|(client, _)| client));
         let receipt = response.and_then(|it| it.receipt());
-        self.has_fallen_back |= reply.has_fallen_back();
         if let (None, Some(level)) = (&call.ladder, reply.level()) {
             self.default_levels.insert(call.keyspace().to_owned(), level);
         }
@@ -264,7 +290,9 @@ impl History {
                 is_first: index == 0,
                 access,
             };
-            self.add(call.keyspace(), event);
+            if let Some(event) = self.merge_attempts(call.keyspace(), event) {
+                self.add(call.keyspace(), event);
+            }
         }
     }
 

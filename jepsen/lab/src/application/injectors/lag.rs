@@ -1,6 +1,6 @@
-//! Cuts off one replica just before a write, and sends weak reads of the key to it.
+//! Partitions the cluster just before a write, and sends the reads of its key to the other side.
 //!
-//! A replica that missed everything would only return "not found". So it catches up whenever a key is about to be
+//! A side that missed everything would only return "not found". So it catches up whenever a key is about to be
 //! written again, and then has that key's previous value.
 
 use std::collections::{BTreeMap, HashMap};
@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::{CATCH_UP_TIME, FAULT_TIME, Injector, RECONNECT_TIME, Route, remember};
 use crate::application::call::Call;
 use crate::application::coverage::{Aim, RunPlan};
-use crate::application::fault::Trial;
+use crate::application::fault::{FaultKind, Trial};
 use crate::application::history::Key;
+use crate::application::permits::Separation;
 use crate::application::testbed::{Disruption, Testbed};
 
 /// Maximum number of writes of one key that wait for the replica to catch up, which bounds the added time.
@@ -25,9 +26,14 @@ const PARTITION_AGE_MAX: Duration = Duration::from_secs(4);
 
 pub(super) struct Lag {
     testbed: Arc<Testbed>,
-    replica: usize,
-    /// Whether reads of keys that the replica has never had go there too.
+    separation: Separation,
+    /// The node that is cut off if every node is a primary of every key. Otherwise the sides depend on the key.
+    lone_replica: Option<usize>,
+    /// Whether reads of keys that their side has never had are separated too.
     shows_absence: bool,
+    /// The nodes that the latest partition has cut off, starting with a primary if there is one. It is not part of
+    /// `state`, so that other requests do not wait for a catch-up.
+    minority: watch::Sender<Vec<usize>>,
     state: Mutex<State>,
 }
 
@@ -36,7 +42,7 @@ struct State {
     /// The number of partitions so far.
     partitions: u32,
     written: HashMap<Key, Writes>,
-    /// The keys whose reads go to the replica in this partition, and since when. A client that polls for a write must
+    /// The keys whose reads are separated in this partition, and since when. A client that polls for a write must
     /// see it at some time, even if other writes prolong the partition.
     missed: BTreeMap<Key, Instant>,
 }
@@ -49,34 +55,71 @@ struct Writes {
 }
 
 impl Lag {
-    pub(super) fn new(plan: &RunPlan, testbed: Arc<Testbed>) -> Self {
-        let replica = *plan.random.clone().pick(&testbed.followers);
-        let shows_absence = plan.trial == Some(Trial::MissedCreation);
-        Self { testbed, replica, shows_absence, state: Mutex::default() }
+    pub(super) fn new(plan: &RunPlan, separation: Separation, testbed: Arc<Testbed>) -> Self {
+        let lone_replica = (separation.trial.fault() == FaultKind::Lag)
+            .then(|| *plan.random.clone().pick(&testbed.followers));
+        let shows_absence = plan.trial != Some(Trial::MissedUpdate);
+        Self {
+            testbed,
+            separation,
+            lone_replica,
+            shows_absence,
+            minority: watch::Sender::new(Vec::new()),
+            state: Mutex::default(),
+        }
     }
 
-    /// Ensures that the replica misses a write, if its keys are targets.
-    async fn before_write(&self, call: &Call, aim: &Aim) {
+    /// The nodes to cut off for a call's key, without its leader. Empty if the key has too many primaries for that.
+    async fn minority_for(&self, call: &Call) -> Vec<usize> {
+        if let Some(replica) = self.lone_replica {
+            return vec![replica];
+        }
+        let (primaries, side) = (self.testbed.primaries(call).await, self.separation.minority());
+        let stand_ins = self.testbed.cluster.ids().into_iter().filter(|it| !primaries.contains(it));
+        let followers = primaries.iter().skip(1).take(side.primaries).copied();
+        followers.chain(stand_ins).take(side.nodes()).collect()
+    }
+
+    /// A node on the side that has a majority of the primaries of a call's key.
+    async fn majority_node(&self, call: &Call) -> usize {
+        let minority = self.minority.borrow().clone();
+        if self.lone_replica.is_some() || minority.is_empty() {
+            return self.testbed.leader;
+        }
+        let (cut_off, others): (Vec<usize>, Vec<usize>) =
+            self.testbed.primaries(call).await.iter().partition(|it| minority.contains(it));
+        if cut_off.len() > others.len() { cut_off[0] } else { others[0] }
+    }
+
+    /// Ensures that the other side misses a write, if its keys are targets. Returns whether it will.
+    async fn before_write(&self, call: &Call, aim: &Aim) -> bool {
         let arrived = Instant::now();
         let (testbed, state) = (&self.testbed, &mut *self.state.lock().await);
         let earlier = Vec::from_iter(aim.keys.iter().filter_map(|key| state.written.get(key)));
         // Concurrent writes wait for each other's catch-up, which must not add up to a timeout.
-        if aim.is_key_target
+        let is_wanted = aim.is_key_target
             && arrived.elapsed() < FAULT_TIME
-            && !call.needs_all_replicas()
-            && (self.shows_absence || !earlier.is_empty())
-        {
+            && self.separation.writer.serves(&aim.demand)
+            && (self.shows_absence || !earlier.is_empty());
+        let minority = if is_wanted { self.minority_for(call).await } else { Vec::new() };
+        let is_missed = !minority.is_empty();
+        if is_missed {
             let lacks_value = earlier
                 .iter()
                 .any(|it| it.partition == state.partitions && it.count <= CATCH_UPS_MAX);
-            // Catching up is slow, and the other variant does it for all keys.
+            // Catching up is slow, so it is spared where the key's absence shows as much.
             let needs_value = aim.is_key_required || !self.shows_absence;
-            if lacks_value && needs_value || !testbed.prolong(FAULT_TIME, PARTITION_AGE_MAX).await {
+            let has_other_sides = minority != *self.minority.borrow();
+            if lacks_value && needs_value
+                || has_other_sides
+                || !testbed.prolong(FAULT_TIME, PARTITION_AGE_MAX).await
+            {
                 testbed.heal().await;
                 // Eventual writes have no position in the log to wait for.
                 sleep(CATCH_UP_TIME).await;
-                testbed.wait_for_catch_up(self.replica, call.keyspace(), RECONNECT_TIME).await;
-                testbed.disrupt(Disruption::Isolate(vec![self.replica]), FAULT_TIME).await;
+                testbed.wait_for_catch_up(minority[0], call.keyspace(), RECONNECT_TIME).await;
+                testbed.disrupt(Disruption::Isolate(minority.clone()), FAULT_TIME).await;
+                self.minority.send_replace(minority);
                 state.partitions += 1;
                 state.missed.clear();
             }
@@ -90,6 +133,7 @@ impl Lag {
                 Writes { count, partition: state.partitions },
             );
         }
+        is_missed
     }
 
     async fn misses_write(&self, call: &Call) -> bool {
@@ -107,18 +151,30 @@ impl Lag {
 #[async_trait]
 impl Injector for Lag {
     async fn route(&self, call: &Call, aim: &Aim) -> Route {
-        if call.needs_all_replicas() {
+        if self.separation.blocks(&aim.demand) {
             self.testbed.heal().await;
         }
-        if call.writes_keys() {
-            self.before_write(call, aim).await;
-        } else if aim.is_target && self.misses_write(call).await {
-            return Route::affected(self.replica, "the replica lags");
+        let (is_write, cuts_off_writer) = (call.writes_keys(), self.separation.cuts_off_writer());
+        let is_affected = if is_write {
+            self.before_write(call, aim).await && cuts_off_writer
+        } else {
+            aim.is_target && self.misses_write(call).await
+        };
+        if is_affected && is_write == cuts_off_writer {
+            let fault = self.lone_replica.map_or("minority side", |_| "the replica lags");
+            return Route::affected(self.minority.borrow()[0], fault);
         }
-        Route::to(self.testbed.leader)
+        let node = self.majority_node(call).await;
+        if is_affected { Route::affected(node, "majority side") } else { Route::to(node) }
+    }
+
+    async fn other_node(&self) -> Option<usize> {
+        let (testbed, minority) = (&self.testbed, self.minority.borrow());
+        let mut primaries = [testbed.leader].into_iter().chain(testbed.followers.iter().copied());
+        primaries.find(|node| !minority.contains(node))
     }
 
     fn followers_only(&self) -> Vec<usize> {
-        vec![self.replica]
+        Vec::from_iter(self.lone_replica)
     }
 }

@@ -21,6 +21,7 @@ use super::coverage::{Aim, RunPlan};
 use super::fault::Trial;
 use super::history::Key;
 use super::locks::Locks;
+use super::permits::Separation;
 use super::testbed::Testbed;
 
 /// How long a fault lasts. Clients retry for 5 s by default, which leaves time for an election.
@@ -90,7 +91,14 @@ pub(super) fn create(
 ) -> Box<dyn Injector> {
     let Some(trial) = plan.trial else { return Box::new(NoFault(testbed.leader)) };
     match trial {
-        Trial::MissedCreation | Trial::MissedUpdate => Box::new(lag::Lag::new(plan, testbed)),
+        Trial::MissedCreation
+        | Trial::MissedUpdate
+        | Trial::MinorityRead
+        | Trial::MinorityWrite
+        | Trial::HintedWrite => {
+            let separation = Separation::of(trial).expect("the table has these trials");
+            Box::new(lag::Lag::new(plan, separation, testbed))
+        }
         Trial::SplitBrain => Box::new(split_brain::SplitBrain::new(plan, testbed)),
         Trial::SlowWrites => Box::new(writes::SlowWrites::new(plan, testbed)),
         Trial::StalledHolder => Box::new(stalled_holder::StalledHolder::new(testbed, locks)),

@@ -2,19 +2,19 @@
 //!
 //! A read goes to the side of the key's next write, so it misses the previous one, and the two become siblings.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_types::{Level, stable_hash};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use super::{CATCH_UP_TIME, Injector, RECONNECT_TIME, Route, remember};
-use crate::application::call::{Call, Reply};
+use super::{CATCH_UP_TIME, Injector, RECONNECT_TIME, Route};
+use crate::application::call::Call;
 use crate::application::coverage::{Aim, RunPlan};
 use crate::application::history::Key;
+use crate::application::permits::SPLIT_MAJORITY;
 use crate::application::testbed::{Disruption, Testbed};
 
 /// Longer than other faults, because requests in the minority are slow, and none waits for the end.
@@ -25,15 +25,8 @@ pub(super) struct SplitBrain {
     /// A replica, and a node that can stand in for another.
     minority: Vec<usize>,
     starts_in_minority: bool,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
     /// For the keys that the current partition splits, whether the next write goes to the minority.
-    sides: BTreeMap<Key, bool>,
-    /// The levels at which keyspaces have served requests that named none, by the hash of their names.
-    default_levels: HashMap<u64, Level>,
+    sides: Mutex<BTreeMap<Key, bool>>,
 }
 
 impl SplitBrain {
@@ -42,26 +35,25 @@ impl SplitBrain {
         let is_replica = |node: &usize| *node == testbed.leader || testbed.followers.contains(node);
         let stand_in = testbed.cluster.ids().into_iter().find(|node| !is_replica(node));
         let minority = [*random.pick(&testbed.followers)].into_iter().chain(stand_in).collect();
-        Self { testbed, minority, starts_in_minority: random.percent(50), state: Mutex::default() }
+        Self { testbed, minority, starts_in_minority: random.percent(50), sides: Mutex::default() }
     }
 }
 
 #[async_trait]
 impl Injector for SplitBrain {
     async fn route(&self, call: &Call, aim: &Aim) -> Route {
-        let (testbed, state) = (&self.testbed, &mut *self.state.lock().await);
-        if call.needs_all_replicas() && testbed.heal().await {
+        let (testbed, sides) = (&self.testbed, &mut *self.sides.lock().await);
+        if !SPLIT_MAJORITY.serves(&aim.demand) && testbed.heal().await {
             sleep(RECONNECT_TIME).await;
         }
-        let default_level = state.default_levels.get(&stable_hash(call.keyspace().as_bytes()));
-        if !aim.is_target && !call.accepts_minority(default_level.copied()) {
+        if !aim.is_target && !aim.can_split {
             return Route::to(testbed.leader);
         }
         let key = Key::new(call.keyspace(), call.key());
         if testbed.disruption().await.is_none() {
-            state.sides.clear();
+            sides.clear();
         }
-        if aim.is_target && !state.sides.contains_key(&key) {
+        if aim.is_target && !sides.contains_key(&key) {
             if !testbed.prolong(PARTITION_TIME, PARTITION_TIME).await {
                 testbed.heal().await;
                 // The sides exchange what they have written.
@@ -70,13 +62,13 @@ impl Injector for SplitBrain {
                 )
                 .await;
                 testbed.disrupt(Disruption::Isolate(self.minority.clone()), PARTITION_TIME).await;
-                state.sides.clear();
+                sides.clear();
             }
-            state.sides.insert(key.clone(), self.starts_in_minority);
+            sides.insert(key.clone(), self.starts_in_minority);
         }
         let is_covered = |it: &Key| *it == key || call.is_about_prefix() && key.is_prefix_of(it);
         let Some((_, side)) =
-            state.sides.range_mut(key.clone()..).next().filter(|(it, _)| is_covered(it))
+            sides.range_mut(key.clone()..).next().filter(|(it, _)| is_covered(it))
         else {
             return Route::to(testbed.leader);
         };
@@ -86,13 +78,6 @@ impl Injector for SplitBrain {
             Route::affected(self.minority[0], "minority side")
         } else {
             Route::affected(testbed.leader, "majority side")
-        }
-    }
-
-    async fn observe(&self, call: &Call, reply: &Reply) {
-        if let (None, Some(level)) = (&call.ladder, reply.level()) {
-            let keyspace = stable_hash(call.keyspace().as_bytes());
-            remember(&mut self.state.lock().await.default_levels, keyspace, level);
         }
     }
 

@@ -15,7 +15,7 @@ use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use quorate_client::level_from_wire;
+use quorate_client::{PROBE_HEADER, level_from_wire};
 use quorate_proto::v1::{self, pipeline_request, pipeline_response};
 use quorate_types::limits::{LADDER_RUNGS_MAX, MESSAGE_MAX_BYTES};
 use quorate_types::{Effect, Ladder, Rung};
@@ -232,8 +232,9 @@ impl Connection {
         message: Bytes,
         permit: tokio::sync::OwnedSemaphorePermit,
     ) -> Result<Buffered, Status> {
-        let Some(call) = decode_call(self.source, format, &message) else {
-            // The node explains what is wrong with it.
+        let call = decode_call(self.source, format, &message);
+        let Some(call) = call.filter(|_| !parts.headers.contains_key(PROBE_HEADER)) else {
+            // A client library's probe is no request of the program, and a node explains an invalid message.
             return self
                 .exchange(self.proxy.other_node().await, parts, message)
                 .await

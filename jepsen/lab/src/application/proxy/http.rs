@@ -123,6 +123,12 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
+/// The text of a request's or response's session token; empty if it has none, or begins a session.
+fn session_token(headers: &HeaderMap) -> Bytes {
+    let token = header(headers, "quorate-session").filter(|token| *token != "new");
+    token.unwrap_or_default().to_owned().into()
+}
+
 fn parameter(parts: &Parts, name: &str) -> Option<String> {
     let mut pairs = parts.uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
     let (_, value) = pairs.find(|(known, _)| *known == name)?;
@@ -193,7 +199,7 @@ fn to_call(parts: &Parts, body: &Bytes) -> Option<Call> {
         Request::Aggregate(v1::AggregateRequest { prefix, ..Default::default() })
     };
     *request.keyspace_mut()? = keyspace.unwrap_or_default();
-    let session_token = header(headers, "quorate-session").map_or(Bytes::new(), |_| "token".into());
+    let session_token = session_token(headers);
     *request.consistency_mut()? = Some(v1::Consistency { session_token, ..Default::default() });
     let call = Call::new(Api::Http, source_of(parts), request);
     let name = match call.request {
@@ -261,6 +267,7 @@ fn to_reply(request: &Request, response: &HttpResponse<Bytes>) -> Reply {
         revision,
         siblings,
         rung: number("quorate-rung") as u32,
+        session_token: session_token(headers),
         ..Default::default()
     });
     let succeeded = status.is_success();

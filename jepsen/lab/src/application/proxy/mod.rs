@@ -244,7 +244,7 @@ impl Proxy {
                 self.tracker().hit(&aim);
             }
             if let Some(probes) = self.probes.as_ref().filter(|_| route.fault.is_some()) {
-                probes.sample(route.node);
+                probes.sample(route.node, call.keyspace());
             }
             let sent = tokio::select! {
                 sent = send(route.node) => sent,

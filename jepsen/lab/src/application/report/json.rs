@@ -52,6 +52,14 @@ impl Report {
                     "slowest_ms": tally.slowest.as_millis() as u64})
             })
         });
+        let sides =
+            self.lasting.iter().flat_map(|(fault, it)| it.iter().map(move |it| (fault, it)));
+        let lasting = sides.flat_map(|(fault, side)| {
+            side.shares.iter().map(move |(probe, share)| {
+                json!({"fault": fault.name(), "side": side.name, "keyspace": side.keyspace, "operation": probe.operation(),
+                    "level": probe.level().to_string(), "served": share.served, "guaranteed": share.guaranteed})
+            })
+        });
         let gaps = self.coverage.gaps.iter().map(|(pattern, faults)| {
             json!({"pattern": pattern.to_string(), "faults": Vec::from_iter(faults.iter().map(|it| it.name()))})
         });
@@ -62,7 +70,7 @@ impl Report {
             "limit": self.coverage.limit,
         });
         json!({
-            "outcome": self.outcome_name(),
+            "outcome": self.outcome().label(),
             "headline": self.headline(),
             "seed": self.options.seed,
             "repeat": self.repeat_command(&self.command()),
@@ -73,6 +81,7 @@ impl Report {
             "groups": Vec::from_iter(self.groups.iter().map(group)),
             "findings": Vec::from_iter(self.findings().into_iter().map(finding)),
             "probes": Vec::from_iter(probes),
+            "lasting_outages": Vec::from_iter(lasting),
             "unrecorded_requests": self.unrecorded_requests,
         })
     }

@@ -20,10 +20,10 @@ use super::fault::{FaultKind, Trial};
 use super::finding::FindingKind;
 use super::history::{Event, History, Key};
 use super::masking::{environment_secrets, mask};
-use super::probes::{Probe, Tallies};
+use super::probes::{LastingSide, Probe, Tallies};
 use super::run::RunResult;
 use super::timeline::{self, Step, printable};
-use crate::compare::table::time;
+use crate::compare::table::percent;
 use crate::plan::shell_argument;
 use crate::results::Outcome;
 
@@ -110,6 +110,8 @@ pub struct Report {
     pub(super) coverage: Coverage,
     pub(super) groups: BTreeMap<Group, Counts>,
     pub(super) probes: BTreeMap<FaultKind, Tallies>,
+    /// What each fault would serve if it lasted, for its latest run.
+    pub(super) lasting: BTreeMap<FaultKind, Vec<LastingSide>>,
     /// The level of requests that name none, by keyspace.
     default_levels: HashMap<String, Level>,
     unrecorded_requests: usize,
@@ -130,6 +132,7 @@ impl Report {
             coverage: Coverage::default(),
             groups: BTreeMap::new(),
             probes: BTreeMap::new(),
+            lasting: BTreeMap::new(),
             default_levels: HashMap::new(),
             unrecorded_requests: 0,
             is_interrupted: false,
@@ -155,7 +158,7 @@ impl Report {
     }
 
     pub(super) fn add(&mut self, plan: &RunPlan, result: RunResult, divergence: Divergence) {
-        let RunResult { failure, output, took, history, probes } = result;
+        let RunResult { failure, output, took, history, probes, lasting } = result;
         let fault = plan.trial.map(Trial::fault);
         self.default_levels.extend(history.default_levels.clone());
         for (key, events) in &history.keys {
@@ -198,6 +201,7 @@ impl Report {
         for (fault, (probe, tally)) in fault.into_iter().cycle().zip(probes) {
             self.probes.entry(fault).or_default().entry(probe).or_default().add(tally);
         }
+        self.lasting.extend(fault.zip(lasting));
         self.unrecorded_requests += history.unrecorded_calls;
         if self.runs.is_empty() {
             let secrets = history.secret_values();
@@ -290,14 +294,6 @@ impl Report {
         }
     }
 
-    pub(super) fn outcome_name(&self) -> &'static str {
-        match self.outcome() {
-            Outcome::Held => "passed",
-            Outcome::Broken => "failed",
-            Outcome::Open => "inconclusive",
-        }
-    }
-
     /// The reason for the outcome, in one sentence.
     pub(super) fn headline(&self) -> String {
         let Some(last) = self.runs.last().filter(|_| !self.is_interrupted) else {
@@ -341,30 +337,24 @@ impl Report {
         self.has_failed() && finding.run + 1 == self.runs.len()
     }
 
-    /// What the probes under a finding's fault say about its remedy, if there were any.
+    /// What the levels of a finding's remedy would serve if its fault lasted, and how long the fault delayed them.
     pub(super) fn cost_of(&self, kind: FindingKind, finding: &Finding) -> Option<String> {
-        let tallies = self.probes.get(&self.runs[finding.run].fault?)?;
+        let fault = self.runs[finding.run].fault?;
+        let (side, tallies) = (self.lasting.get(&fault)?.first()?, self.probes.get(&fault)?);
         let describe = |probe: &Probe| {
-            let tally = tallies.get(probe)?;
             let is_renamed = finding.api == Api::Etcd && *probe == Probe::StaleRead;
             let level =
                 if is_renamed { ETCD_STALE_LEVEL.to_owned() } else { probe.level().to_string() };
-            let slowest = (tally.served > 0)
-                .then(|| format!(" within {}", time(tally.slowest.as_secs_f64() * 1e3)));
             Some(format!(
-                "{} of {} {}s at `{level}`{}",
-                tally.served,
-                tally.sent,
+                "{} of {}s at `{level}` (this short fault: {})",
+                percent(Some(side.shares.get(probe)?.served)),
                 probe.operation(),
-                slowest.unwrap_or_default()
+                tallies.get(probe)?.delay()
             ))
         };
         let served = Vec::from_iter(kind.probes(finding.api).iter().filter_map(describe));
         (!served.is_empty()).then(|| {
-            format!(
-                "At the same moments, a client with retries and failover completed {}.",
-                served.join(", ")
-            )
+            format!("If the fault lasted, {} would serve {}.", side.name, served.join(", "))
         })
     }
 

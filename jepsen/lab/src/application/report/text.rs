@@ -248,7 +248,7 @@ impl Report {
             (gaps.len() > GAPS_MAX)
                 .then(|| format!("  and {} more in the report", gaps.len() - GAPS_MAX)),
         );
-        lines.push(format!("{}: {}", self.outcome_name(), self.headline()));
+        lines.push(format!("{}: {}", self.outcome().label(), self.headline()));
         lines.push(format!("report: {}", self.page_path().display()));
         lines.extend(
             self.repeat_command(&self.command()).map(|command| format!("repeat: {command}")),
