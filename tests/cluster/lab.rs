@@ -16,7 +16,7 @@ async fn run_records_history_verifies_faults_and_checks() {
     let proofs = results["faults"].as_array().unwrap().iter();
     assert!(proofs.filter(|fault| fault["proof"].is_string()).count() >= 2, "{results}");
     let report = lab.read("report.html");
-    assert!(report.contains("<svg") && report.contains("held"), "{report}");
+    assert!(report.contains("<svg") && report.contains(">passed<"), "{report}");
     // The recorded history can be checked again on its own.
     let recheck = "jepsen check --model cas-register --independent history.jsonl";
     Cli::default().in_dir(&lab.dir).expect(0, recheck).await;
@@ -51,7 +51,7 @@ async fn watchers_that_lose_their_position_are_detected() {
 async fn unsupported_options_are_rejected_before_startup() {
     let lab = LabRun::new();
     for (arguments, expected) in [
-        ("--workload=register --level=eventual:one", "register does not support level eventual"),
+        ("--workload=append --level=eventual:one", "append does not support level eventual"),
         ("--nemesis=gremlin", "unknown nemesis `gremlin`"),
         ("--workload=set,gremlin", "invalid value 'gremlin'"),
         ("--nemesis=majority-ring --nodes=3", "needs at least 4 nodes"),

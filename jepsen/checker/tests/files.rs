@@ -234,7 +234,7 @@ fn operations_must_fit_the_model() {
         "h.edn",
         INVOKE.replace("write", "transfer"),
         1,
-        "expected one of: read, write, cas",
+        "expected one of: read, write, delete, cas",
     );
     assert_rejected("h.edn", INVOKE.replace("write", "cas"), 1, "[OLD NEW]");
 }

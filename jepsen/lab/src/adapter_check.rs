@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 
 use crate::cluster::{Cluster, POLL_INTERVAL};
 use crate::error::{LabError, unless_stopped};
-use crate::foreign::{ClientPool, ForeignStore, Response, UNWRITTEN_KEY};
+use crate::foreign::{ClientPool, ForeignStore, NO_CAS_HINT, Response, UNWRITTEN_KEY};
 use crate::hosts::HostsKind;
 use crate::logs::{self, CLIENT_LOG};
 use crate::run::{prepare_output_dir, write_files};
@@ -67,14 +67,18 @@ fn rejected(f: &'static str, value: Json) -> Exchange {
     Exchange { f, value, expected: Response::Fail(None) }
 }
 
+/// The calls that follow the script of `register`, unless the store has no compare-and-set.
+fn cas_script() -> Vec<Exchange> {
+    vec![update("cas", json!([2, 3])), rejected("cas", json!([2, 4])), read(json!(3))]
+}
+
 fn script(workload: WorkloadKind) -> Result<Vec<Exchange>, LabError> {
     let transfer = |amount: i64| json!({"from": 0, "to": 1, "amount": amount});
     Ok(match workload {
         WorkloadKind::Register => vec![
             update("write", json!(1)),
             read(json!(1)),
-            update("cas", json!([1, 2])),
-            rejected("cas", json!([1, 3])),
+            update("write", json!(2)),
             read(json!(2)),
         ],
         WorkloadKind::Set => {
@@ -172,10 +176,15 @@ impl Steps<'_> {
         for (workload, script) in scripts {
             let client = self.client(store, *workload, home);
             key += 1;
-            for exchange in script {
-                let result = self.exchange(&client, key, exchange, READ_TIMEOUT).await;
-                let step = format!("{}: {} {}", workload.name(), exchange.f, exchange.value);
-                self.record(step.trim_end_matches(" null"), result)?;
+            self.play(&client, *workload, key, script).await?;
+            if *workload != WorkloadKind::Register {
+                continue;
+            }
+            // The condition fails, so this changes nothing.
+            if client.call("cas", key, json!([1, 4])).await.is_unsupported() {
+                self.record("register: no cas, so runs only read and write", Ok(()))?;
+            } else {
+                self.play(&client, *workload, key, &cas_script()).await?;
             }
         }
         let reads = (0..store.manifest.reads.len()).map(|level| store.at(level, 0));
@@ -197,6 +206,21 @@ impl Steps<'_> {
         let follower = home % self.options.nodes + 1;
         self.record(&format!("kill and restart node {follower}"), self.restart(follower).await)?;
         self.record("write again", monitor.wait_until_connected().await)
+    }
+
+    async fn play(
+        &mut self,
+        client: &ClientPool,
+        workload: WorkloadKind,
+        key: i64,
+        script: &[Exchange],
+    ) -> Result<(), StepFailure> {
+        for exchange in script {
+            let result = self.exchange(client, key, exchange, READ_TIMEOUT).await;
+            let step = format!("{}: {} {}", workload.name(), exchange.f, exchange.value);
+            self.record(step.trim_end_matches(" null"), result)?;
+        }
+        Ok(())
     }
 
     fn record(&mut self, step: &str, result: Result<(), String>) -> Result<(), StepFailure> {
@@ -298,11 +322,9 @@ impl Steps<'_> {
             let timeout = if may_be_starting { timeout } else { READ_TIMEOUT };
             if *f != "read" || begin.elapsed() > timeout {
                 let call = json!({"f": f, "key": key, "value": value});
-                return Err(format!(
-                    "sent {call}, expected {}, got {}",
-                    as_line(expected),
-                    as_line(&response)
-                ));
+                let hint = if *f == "cas" { format!("; {NO_CAS_HINT}") } else { String::new() };
+                let (expected, got) = (as_line(expected), as_line(&response));
+                return Err(format!("sent {call}, expected {expected}, got {got}{hint}"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use quorate_jepsen::Evidence;
 
+use crate::foreign::NO_CAS_HINT;
 use crate::nemesis::{Fault, Nemesis};
 use crate::plan::Plan;
 use crate::record::Counts;
-use crate::workload::WorkloadKind;
 
 /// Minimum successful calls, without the final reads.
 const CALLS_MIN: u64 = 10;
@@ -31,17 +31,18 @@ pub(crate) fn gaps(evidence: &Evidence, load: Counts, all: Counts) -> Vec<String
 }
 
 /// Describes the kinds of calls that never succeeded. `kinds` has those that were made.
-pub(crate) fn untested_calls(
-    kinds: &BTreeMap<String, bool>,
-    workload: WorkloadKind,
-) -> Vec<String> {
+pub(crate) fn untested_calls(kinds: &BTreeMap<String, bool>, needs_cas: bool) -> Vec<String> {
     let mut kinds = kinds.clone();
     // It is only tried after a read has found a value.
-    if workload == WorkloadKind::Register {
+    if needs_cas {
         kinds.entry("cas".to_owned()).or_default();
     }
     kinds.retain(|_, has_succeeded| !*has_succeeded);
-    kinds.into_keys().map(|kind| format!("no `{kind}` call succeeded")).collect()
+    let describe = |kind: String| match kind.as_str() {
+        "cas" => format!("no `cas` call succeeded; {NO_CAS_HINT}"),
+        _ => format!("no `{kind}` call succeeded"),
+    };
+    kinds.into_keys().map(describe).collect()
 }
 
 /// Describes why the run did not test `nemesis`, if it did not. `faults` are in order of their start.
@@ -93,8 +94,8 @@ mod tests {
     #[test]
     fn each_kind_of_call_needs_a_success() {
         let kinds = BTreeMap::from([("read".to_owned(), true), ("add".to_owned(), false)]);
-        assert_eq!(untested_calls(&kinds, WorkloadKind::Set), ["no `add` call succeeded"]);
-        assert_eq!(untested_calls(&kinds, WorkloadKind::Register)[1], "no `cas` call succeeded");
+        assert_eq!(untested_calls(&kinds, false), ["no `add` call succeeded"]);
+        assert!(untested_calls(&kinds, true)[1].starts_with("no `cas` call succeeded"));
     }
 
     #[test]

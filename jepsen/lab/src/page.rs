@@ -41,7 +41,7 @@ const KINDS: [(&str, &str, Count); 4] = [
 /// Renders the page for a run.
 pub(crate) fn html(results: &Results) -> String {
     let options = &results.plan.options;
-    let outcome = results.outcome().name();
+    let (outcome, class) = (results.outcome().label(), results.outcome().name());
     let (total, served) = results.calls();
     let declared = options.foreign.as_ref().filter(|store| store.file.is_some());
     let store = declared.map_or_else(String::new, |store| {
@@ -52,7 +52,7 @@ pub(crate) fn html(results: &Results) -> String {
         options.consistency.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}: {outcome}</title>\
-         <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: {headline} <b class=\"{outcome}\">{outcome}</b></h1>\
+         <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: {headline} <b class=\"{class}\">{outcome}</b></h1>\
          <p>{store}{total} calls, {served:.1} % answered; {nodes} nodes, hosts {hosts}; checked as \
          {model}{consistency}: {verdict}</p>",
         store = escape(&store),

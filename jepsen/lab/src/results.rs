@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_jepsen::{Model, Verdict};
+use quorate_types::Level;
 use serde_json::{Value as Json, json};
 
 use crate::check::CheckResult;
@@ -17,7 +18,7 @@ use crate::receipts::ReceiptReport;
 use crate::record::Counts;
 use crate::recovery::Recovery;
 use crate::schedule::ScheduledFault;
-use crate::workload::WriteAudit;
+use crate::workload::{WorkloadKind, WriteAudit};
 
 /// The overall outcome of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,12 +32,21 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The outcome's name in reports.
+    /// The outcome's name in JSON, and its CSS class.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Held => "held",
             Self::Broken => "broken",
             Self::Open => "open",
+        }
+    }
+
+    /// The outcome's name in text that people read.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Held => "passed",
+            Self::Broken => "failed",
+            Self::Open => "inconclusive",
         }
     }
 }
@@ -50,6 +60,8 @@ pub struct Results {
     pub(crate) write_audit: WriteAudit,
     /// Why the workload's own checks prove too little.
     pub(crate) workload_gap: Option<String>,
+    /// Whether an adapter has declared that its store has no compare-and-set.
+    pub(crate) lacks_cas: bool,
     pub(crate) schedule: Vec<ScheduledFault>,
     pub(crate) counts: Counts,
     /// The calls before the final reads.
@@ -99,7 +111,7 @@ impl Results {
         // An anomaly is evidence, however few calls it took.
         if self.verdict() != Verdict::Invalid {
             reasons.extend(gaps(&self.check.evidence, self.load_counts, self.counts));
-            reasons.extend(untested_calls(&self.check.kinds, self.plan.options.workload));
+            reasons.extend(untested_calls(&self.check.kinds, self.needs_cas()));
             reasons.extend(self.workload_gap.clone());
             if let unread @ 1.. = self.write_audit.unread {
                 reasons.push(format!("{unread} of the acknowledged writes had no final read"));
@@ -113,6 +125,19 @@ impl Results {
             ));
         }
         reasons
+    }
+
+    /// Whether the workload includes compare-and-set.
+    fn needs_cas(&self) -> bool {
+        self.plan.options.workload == WorkloadKind::Register
+            && !self.lacks_cas
+            && self.eventual_level().is_none()
+    }
+
+    /// The requested level, if it is an eventual one.
+    fn eventual_level(&self) -> Option<Level> {
+        let rung = self.plan.options.level.as_ref()?.rungs().first()?;
+        Some(rung.level).filter(Level::is_eventual)
     }
 
     /// The number of completed calls, and the percentage that got a response.
@@ -146,13 +171,15 @@ impl Results {
         let mut counts =
             Vec::from_iter(report.counts.iter().filter(|_| report.verdict == Verdict::Invalid));
         counts.sort_by_key(|(name, _)| name != "lost");
+        let permission =
+            self.eventual_level().map(|it| format!(", which {it} permits")).unwrap_or_default();
         let describe = |(name, count): &(String, u64)| {
             let s = if *count == 1 { "" } else { "s" };
             match (self.check.model, name.as_str()) {
                 (Model::Watch, "lost") => format!("{count} event{s} not delivered"),
                 (_, "lost") | (Model::Causal, "lost-update") => format!("{count} write{s} lost"),
                 (_, "stale") => format!("{count} write{s} temporarily missing"),
-                (_, "nonlinearizable") => format!("{count} key{s} not linearizable"),
+                (_, "nonlinearizable") => format!("{count} key{s} not linearizable{permission}"),
                 (_, "out-of-bounds" | "wrong-total") => {
                     format!("{count} read{s} with an impossible total")
                 }
@@ -244,7 +271,7 @@ impl Results {
         let mut text = format!(
             "{}: {} on {} nodes ({}), seed {}: {}\n\
              calls: {} ok, {} refused, {} failed, {} unknown; {:.1} % answered\n",
-            self.outcome().name(),
+            self.outcome().label(),
             options.workload.name(),
             options.nodes,
             self.plan.hosts.name(),
@@ -285,6 +312,9 @@ impl Results {
                 }
                 _ => format!("recovery: {}\n", recovery.problems().join("; ")),
             };
+        }
+        if self.lacks_cas {
+            text += "not tested: `cas`, which the store does not support\n";
         }
         for violation in &self.violations {
             text += &format!("violation: {violation}\n");

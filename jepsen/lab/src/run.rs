@@ -87,6 +87,7 @@ pub async fn run(mut plan: Plan, stop: impl Future<Output = ()>) -> Result<Resul
     let check = check_history(history.clone(), plan.model()?, stop).await?;
     let counterexample = Counterexample::read(&history, &check.report, &data.faults);
     let results = Results {
+        lacks_cas: foreign.as_ref().is_some_and(|it| it.lacks_cas()),
         write_audit: foreign.map(|it| it.write_audit()).unwrap_or_default(),
         workload_gap: workload.evidence_gap(),
         violations,

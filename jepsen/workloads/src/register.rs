@@ -1,12 +1,12 @@
-//! Independent linearizable registers: read, write and compare-and-set.
+//! Independent registers: read, write, delete and compare-and-set. They are checked for linearizability at any level.
 
 use async_trait::async_trait;
 use quorate_client::{CasOutcome, Expect, ReadOptions};
 use quorate_jepsen::{Model, Options};
-use quorate_types::Level;
+use quorate_types::{Ack, Level};
 use serde_json::{Value as Json, json};
 
-use crate::requests::{number, put, read_at, second_key, write_at, write_with_any_id};
+use crate::requests::{number, put, second_key, write_at, write_with_any_id};
 use crate::{Caller, Keys, LastRead, Response, Workload, name};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
@@ -21,6 +21,9 @@ pub struct Register {
     pub(crate) keys: Keys,
     /// The values compete for the terms of a unique index: their first five digits.
     pub(crate) has_terms: bool,
+    /// The level of all calls. Only `linearizable` has compare-and-set.
+    level: Level,
+    has_deletes: bool,
 }
 
 /// The model of independent registers.
@@ -51,8 +54,38 @@ pub(crate) async fn read(
 impl Register {
     /// Uses one register for each of `keys`.
     pub fn new(keys: Keys) -> Self {
-        let has_terms = false;
-        Self { keys, has_terms }
+        Self { keys, has_terms: false, level: Level::Linearizable, has_deletes: false }
+    }
+
+    /// Reads and writes at `level`, which is `linearizable` or eventual.
+    #[must_use]
+    pub fn at(self, level: Level) -> Self {
+        Self { level, ..self }
+    }
+
+    /// Replaces some of the writes with deletes.
+    #[must_use]
+    pub fn with_deletes(self) -> Self {
+        Self { has_deletes: true, ..self }
+    }
+
+    fn read_options(&self) -> ReadOptions {
+        let level = match self.level {
+            Level::Eventual { copies, strict, .. } => {
+                Level::Eventual { copies, strict, ack: Ack::Disk }
+            }
+            level => level,
+        };
+        ReadOptions { ladder: Some(level.into()), ..ReadOptions::default() }
+    }
+
+    async fn delete(&self, caller: &mut Caller, key: i64) {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let delete = caller.call("delete", Some(key), Json::Null, async {
+            client.delete_with(name(key), write_at(self.level)).await?;
+            Ok(Response::Done(Json::Null, ()))
+        });
+        delete.await;
     }
 
     fn value(&self) -> i64 {
@@ -70,7 +103,7 @@ impl Register {
         let second = second.map(|key| (key, value + TERM_OFFSET));
         let options = match second {
             Some(_) => write_with_any_id(caller, Level::Linearizable),
-            None => write_at(Level::Linearizable),
+            None => write_at(self.level),
         };
         let write = caller.call("write", Some(key), json!(value), async {
             put(&client, key, value, second, options).await?;
@@ -98,15 +131,18 @@ impl Workload for Register {
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
         match (caller.random.below(100), caller.last_reads.remove(&key)) {
-            (65.., Some(seen)) => self.compare_and_set(caller, key, &seen).await,
+            (65.., Some(seen)) if self.level == Level::Linearizable => {
+                self.compare_and_set(caller, key, &seen).await
+            }
+            (40..43, _) if self.has_deletes => self.delete(caller, key).await,
             (40..65, _) => _ = self.write(caller, key).await,
-            _ => read(caller, key, read_at(Level::Linearizable), RANDOM_NODE_PERCENT).await,
+            _ => read(caller, key, self.read_options(), RANDOM_NODE_PERCENT).await,
         }
     }
 
     async fn finish(&self, caller: &mut Caller) {
         for key in self.keys.used() {
-            read(caller, key, read_at(Level::Linearizable), 0).await;
+            read(caller, key, self.read_options(), 0).await;
         }
     }
 

@@ -1,5 +1,5 @@
-//! A register with read, write and compare-and-set. A read of nil saw the initial value: nothing
-//! had been written yet.
+//! A register with read, write, delete and compare-and-set. A read of nil saw no value: nothing
+//! had been written yet, or it had been deleted.
 
 use super::explain;
 use super::reduce::reduce;
@@ -98,13 +98,14 @@ impl CasRegister {
             }
             "read" => None,
             "write" => Some(Action::Write(self.values.id(write_value(operation)?))),
+            "delete" => Some(Action::Write(INITIAL)),
             "cas" => {
                 let (seen, value) = cas_arguments(operation)?;
                 let (seen, value) = (self.values.id(seen), self.values.id(value));
                 Some(Action::Cas(seen, value))
             }
             _ => {
-                return Err(ModelMismatch::unknown_function(operation, "read, write, cas"));
+                return Err(ModelMismatch::unknown_function(operation, "read, write, delete, cas"));
             }
         })
     }
@@ -113,6 +114,7 @@ impl CasRegister {
         let value = |state| self.values.value(state);
         match action {
             Action::Read(seen) => format!("read {}", value(seen)),
+            Action::Write(INITIAL) => "delete".to_owned(),
             Action::Write(written) => format!("write {}", value(written)),
             Action::Cas(seen, written) => format!("cas {} → {}", value(seen), value(written)),
         }
@@ -164,7 +166,7 @@ impl Checker for CasRegister {
             locations: &self.locations,
             describe: &|action| self.describe(action),
             state: &|state| match state {
-                INITIAL => "nil (nothing written)".to_owned(),
+                INITIAL => "nil (no value)".to_owned(),
                 written => self.values.value(written).to_string(),
             },
         };

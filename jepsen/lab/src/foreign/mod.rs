@@ -32,6 +32,10 @@ pub(crate) const BACKOFF: Duration = Duration::from_millis(200);
 /// Maximum attempts of a read after recovery. A store may hold another election when its old leader returns.
 pub(crate) const FINAL_READ_ATTEMPTS: usize = 5;
 
+/// How an adapter declares that its store has no compare-and-set.
+pub(crate) const NO_CAS_HINT: &str =
+    r#"an adapter for a store without it responds {"type":"fail","error":"unsupported"}"#;
+
 /// A third-party store, and the levels at which its clients call it.
 #[derive(Clone, Debug)]
 pub struct ForeignStore {

@@ -31,6 +31,11 @@ pub(crate) enum Response {
 }
 
 impl Response {
+    /// Whether it declares that the store does not have this kind of call.
+    pub(crate) fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Fail(Some(error)) if error == "unsupported")
+    }
+
     /// The value of a successful call, or the reason why it did not succeed.
     pub(crate) fn into_result(self) -> Result<Json, String> {
         match self {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use async_trait::async_trait;
@@ -51,6 +51,8 @@ pub(crate) struct Foreign {
     unread: Mutex<Vec<i64>>,
     /// How many of them their final read did not find.
     lost: AtomicUsize,
+    /// Whether the store has no compare-and-set.
+    lacks_cas: AtomicBool,
     /// The run's output directory.
     dir: PathBuf,
     /// One endpoint per node, once the workload is prepared.
@@ -72,6 +74,7 @@ impl Foreign {
             clients: Mutex::default(),
             unread: Mutex::default(),
             lost: AtomicUsize::new(0),
+            lacks_cas: AtomicBool::new(false),
         }
     }
 
@@ -147,7 +150,7 @@ impl Foreign {
     async fn register_step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
         match (caller.random.below(100), caller.last_reads.remove(&key)) {
-            (75.., Some(seen)) => {
+            (75.., Some(seen)) if !self.lacks_cas() => {
                 let value = json!([seen.values.first(), self.keys.value()]);
                 self.call(caller, "cas", Some(key), value).await;
             }
@@ -182,6 +185,11 @@ impl Foreign {
         };
     }
 
+    /// Whether the adapter has declared that its store has no compare-and-set.
+    pub(crate) fn lacks_cas(&self) -> bool {
+        self.lacks_cas.load(Ordering::Relaxed)
+    }
+
     /// What became of the writes that have a key of their own.
     pub(crate) fn write_audit(&self) -> WriteAudit {
         WriteAudit {
@@ -204,6 +212,13 @@ impl Foreign {
             reads.push(async move { client.call(f, ONLY_KEY, value).await });
         }
         join_all(reads).await;
+        if self.kind == WorkloadKind::Register {
+            // Values start at 1, so no other call uses this key, and the history can omit it.
+            let (client, key) = (self.client(0, 0), FIRST_WRITE_ONCE_KEY);
+            client.call("write", key, json!(1)).await;
+            let response = client.call("cas", key, json!([1, 2])).await;
+            self.lacks_cas.store(response.is_unsupported(), Ordering::Relaxed);
+        }
         if self.kind != WorkloadKind::Bank {
             return Ok(());
         }

@@ -28,7 +28,7 @@ pub(crate) const KEYSPACE: &str = "lab";
 /// The available workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkloadKind {
-    /// Registers: read, write, compare-and-set.
+    /// Registers: read, write, delete and, at `linearizable`, compare-and-set.
     Register,
     /// Transactions that append to lists and read them.
     Append,
@@ -175,15 +175,16 @@ impl WorkloadKind {
     /// Describes the levels that it supports.
     const fn levels(self) -> &'static str {
         match self {
-            Self::Register
-            | Self::Append
+            Self::Append
             | Self::Batch
             | Self::Bank
             | Self::BankControl
             | Self::IndexControl
             | Self::Expiring => "linearizable",
             Self::Bounded => "bounded:AGE",
-            Self::Set | Self::Counter | Self::Index => "linearizable or eventual:W",
+            Self::Register | Self::Set | Self::Counter | Self::Index => {
+                "linearizable or eventual:W"
+            }
             Self::Sessions | Self::SessionsControl => "session, or eventual:W to mix with it",
             Self::Siblings => "eventual:W",
             Self::Mixed
@@ -232,15 +233,14 @@ impl WorkloadKind {
 
     fn supports_level(self, level: &Level) -> bool {
         match self {
-            Self::Register
-            | Self::Append
+            Self::Append
             | Self::Batch
             | Self::Bank
             | Self::BankControl
             | Self::IndexControl
             | Self::Expiring => *level == Level::Linearizable,
             Self::Bounded => matches!(level, Level::Bounded(_)),
-            Self::Set | Self::Counter | Self::Index => {
+            Self::Register | Self::Set | Self::Counter | Self::Index => {
                 *level == Level::Linearizable || level.is_eventual()
             }
             Self::Sessions | Self::SessionsControl => {
@@ -265,6 +265,7 @@ impl WorkloadKind {
     fn modes(self, level: Option<Level>) -> &'static [Mode] {
         let eventual = level.is_some_and(|level| level.is_eventual());
         match self {
+            Self::Register if eventual => &[Mode::Mixed, Mode::Eventual],
             Self::Register
             | Self::Append
             | Self::Batch
@@ -359,6 +360,8 @@ impl WorkloadKind {
             conflict: match self {
                 Self::Counter => ConflictPolicy::Counter,
                 Self::Set if eventual => ConflictPolicy::Set,
+                // A register has one value.
+                Self::Register if eventual => ConflictPolicy::LastWriteWins,
                 Self::Register
                 | Self::Append
                 | Self::Batch
@@ -440,7 +443,9 @@ impl WorkloadKind {
         };
         let index = |indexed| Arc::new(Index::new(indexed, false));
         Ok(match self {
-            Self::Register => Arc::new(registers(150)),
+            Self::Register => {
+                Arc::new(registers(150).at(level.unwrap_or(Level::Linearizable)).with_deletes())
+            }
             Self::Append => Arc::new(append::Append(Keys::new(5, 120))),
             Self::Batch => Arc::new(batch::Batch(Keys::new(4, 80))),
             Self::Bank | Self::BankControl => Arc::new(bank::Bank {

@@ -219,7 +219,7 @@ fn row(number: usize, cell: &Cell, result: &Result<Results, LabError>) -> Vec<St
                 results.findings().into_iter().chain(results.inconclusive_reasons()).collect();
             let seed = results.plan().options().seed;
             row.extend([
-                results.outcome().name().to_owned(),
+                results.outcome().label().to_owned(),
                 calls.to_string(),
                 format!("{served_percent:.0}%"),
                 results.faults_proven().to_string(),
@@ -228,7 +228,7 @@ fn row(number: usize, cell: &Cell, result: &Result<Results, LabError>) -> Vec<St
         }
         Err(error) => {
             let none = || "-".to_owned();
-            row.extend([Outcome::Open.name().to_owned(), none(), none(), none(), chain(error)]);
+            row.extend([Outcome::Open.label().to_owned(), none(), none(), none(), chain(error)]);
         }
     }
     row

@@ -50,7 +50,7 @@ impl Atlas {
         format!(
             "{}\n{}.\n{}",
             String::from_iter(lists),
-            self.outcome().name(),
+            self.outcome().label(),
             self.headlines().join("\n")
         )
     }
@@ -67,7 +67,7 @@ impl Atlas {
 
     /// A self-contained page that opens with the table by store and level.
     pub fn html(&self) -> String {
-        let outcome = self.outcome().name();
+        let (outcome, class) = (self.outcome().label(), self.outcome().name());
         let mut page = head(
             &format!("Availability atlas: {outcome}"),
             &[WIDE_STYLE, overview::STYLE].concat(),
@@ -76,7 +76,7 @@ impl Atlas {
         let links: Vec<String> =
             anchors.map(|name| format!("<a href=\"#{name}\">{name}</a>")).collect();
         page += &format!(
-            "<body><header><h1>Availability atlas <b class=\"badge {outcome}\">{outcome}</b></h1>\
+            "<body><header><h1>Availability atlas <b class=\"badge {class}\">{outcome}</b></h1>\
              {}<p class=\"lead\">{}</p></header><main><section id=\"overview\">{}</section>",
             String::from_iter(
                 self.headlines().iter().map(|line| format!("<p>{}</p>", escape(line)))

@@ -25,7 +25,7 @@ const BARS: [(Phase, &str); 3] =
 
 /// Renders the whole page.
 pub(in crate::compare) fn html(stats: &RegionResults) -> String {
-    let outcome = stats.outcome().name();
+    let (outcome, class) = (stats.outcome().label(), stats.outcome().name());
     let line = |tag: &str, cells: &[String]| {
         let cells = cells.iter().enumerate().map(|(at, cell)| {
             let class = if at < 2 { " class=\"left\"" } else { "" };
@@ -42,7 +42,7 @@ pub(in crate::compare) fn html(stats: &RegionResults) -> String {
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width\"><link rel=\"icon\" href=\"data:,\">\
          <title>Quorate in three regions: {outcome}</title><style>{STYLE}</style></head><body><header>\
-         <h1>Quorate in three regions <b class=\"badge {outcome}\">{outcome}</b></h1>\
+         <h1>Quorate in three regions <b class=\"badge {class}\">{outcome}</b></h1>\
          <p class=\"lead\">{}</p></header><main>{}{}</main></body></html>\n",
         escape(&stats.summary()),
         section("latency", "Latency by level and region", &render_chart(stats)),

@@ -161,7 +161,7 @@ impl RegionResults {
             Some(ms) => format!("the other regions served every level after {}", time(ms)),
             None => "the other regions did not serve every level".to_owned(),
         };
-        let (outcome, home) = (self.outcome().name(), REGIONS[LEADER_REGION]);
+        let (outcome, home) = (self.outcome().label(), REGIONS[LEADER_REGION]);
         let (lost, acknowledged) = (self.lost, self.acknowledged);
         let first = format!(
             "{outcome}: without {home}, {failover}; {lost} of {acknowledged} acknowledged writes were lost"
