@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use quorate_types::Timestamp;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 /// The wall clock of a node. Durations are measured with tokio's own clock, which simulations
@@ -15,6 +16,11 @@ use tracing_mutex::parkinglot::Mutex;
 pub trait Clock: Send + Sync + Debug {
     /// Microseconds since the epoch. It may be wrong, jump, or go back.
     fn now(&self) -> Timestamp;
+
+    /// When the process last ran: now, unless a simulation has stopped it.
+    fn last_running(&self) -> Instant {
+        Instant::now()
+    }
 }
 
 /// The operating system's clock.
@@ -52,16 +58,22 @@ impl Clock for OffsetClock {
 /// A clock that follows tokio's (paused) time from a given start, with an offset that can be set.
 #[derive(Clone, Debug)]
 pub struct SimulatedClock {
-    start: tokio::time::Instant,
+    start: Instant,
     epoch: Timestamp,
     offset_micros: Arc<Mutex<i64>>,
+    stopped_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl SimulatedClock {
     /// A clock that shows `epoch` now.
     pub fn new(epoch: Timestamp) -> SimulatedClock {
-        let offset_micros = Arc::new(Mutex::new(0));
-        SimulatedClock { start: tokio::time::Instant::now(), epoch, offset_micros }
+        let (offset_micros, stopped_at) = Default::default();
+        SimulatedClock { start: Instant::now(), epoch, offset_micros, stopped_at }
+    }
+
+    /// Stops or resumes the process, as far as [`Clock::last_running`] shows.
+    pub fn set_stopped(&self, is_stopped: bool) {
+        *self.stopped_at.lock() = is_stopped.then(Instant::now);
     }
 
     /// Sets the clock's offset in microseconds.
@@ -74,6 +86,10 @@ impl Clock for SimulatedClock {
     fn now(&self) -> Timestamp {
         let elapsed = self.start.elapsed().as_micros() as u64;
         Timestamp((self.epoch.0 + elapsed).saturating_add_signed(*self.offset_micros.lock()))
+    }
+
+    fn last_running(&self) -> Instant {
+        self.stopped_at.lock().unwrap_or_else(Instant::now)
     }
 }
 

@@ -24,9 +24,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// [`PHI_MAX_DEFAULT`], a peer with regular heartbeats is unreachable after 600 ms.
 const DEVIATION_MIN: Duration = Duration::from_millis(96);
 /// A peer that is silent for this long is unreachable, however irregular its heartbeats were.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How long another message keeps a peer reachable. It is so short that a crash is detected no later.
-const MESSAGE_GAP_MAX: Duration = Duration::from_millis(500);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Default phi above which a peer is unreachable: one false suspicion in 10^8 heartbeats, if
 /// intervals are normally distributed.
 pub const PHI_MAX_DEFAULT: f64 = 8.0;
@@ -36,16 +34,14 @@ pub const PHI_MAX_BOUNDS: std::ops::RangeInclusive<f64> = 1.0..=100.0;
 const PHI_REPORTED_MAX: f64 = 999.0;
 /// Maximum number of recoveries recorded per peer.
 const RECOVERIES_MAX: usize = 16;
-/// How long a recovery counts as recent.
+/// How long a recovery counts as recent, and so the longest that a flapping peer must stay healthy.
 const RECOVERIES_WINDOW: Duration = Duration::from_secs(60);
 /// A peer with this many recoveries in the window is flapping.
 const FLAPPING_RECOVERIES: usize = 3;
 /// A flapping peer must stay healthy for this long. The time doubles with each further recovery.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
-/// Upper limit on that time.
-const STEADY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// A gap this long in this node's own activity means that it was paused, so missed heartbeats say
-/// nothing about its peers.
+/// nothing about its peers, and neither do their reports that it is silent.
 const LOCAL_PAUSE_MIN: Duration = Duration::from_millis(300);
 
 /// A peer as this node sees it.
@@ -68,6 +64,8 @@ pub struct FailureDetector {
     deviations_max: f64,
     /// When this node was last active.
     last_active: Duration,
+    /// When its last pause ended.
+    resumed_at: Option<Duration>,
     peers: BTreeMap<NodeId, Peer>,
 }
 
@@ -89,6 +87,7 @@ impl FailureDetector {
         FailureDetector {
             deviations_max: deviations_at(phi_max.clamp(low, high)),
             last_active: Duration::ZERO,
+            resumed_at: None,
             peers: BTreeMap::new(),
         }
     }
@@ -109,23 +108,15 @@ impl FailureDetector {
         was_unreachable
     }
 
-    /// Records another message, behind which heartbeats may be queued on a slow link. It keeps a reachable peer
-    /// reachable, for at most three seconds after its last heartbeat.
-    pub fn record_message(&mut self, node: NodeId, now: Duration) {
-        if let Some(peer) = self.peers.get_mut(&node).filter(|peer| now < peer.unreachable_at) {
-            let extended = (now + MESSAGE_GAP_MAX).min(peer.last_heartbeat + SILENCE_MAX);
-            peer.unreachable_at = peer.unreachable_at.max(extended);
-        }
-    }
-
     /// Records that this node is active. After a long pause, extends its peers' deadlines by that
     /// pause.
-    pub fn record_activity(&mut self, now: Duration) {
+    fn record_activity(&mut self, now: Duration) {
         let idle = now.saturating_sub(self.last_active);
-        self.last_active = now;
+        self.last_active = self.last_active.max(now);
         if idle < LOCAL_PAUSE_MIN {
             return;
         }
+        self.resumed_at = Some(now);
         for peer in self.peers.values_mut() {
             // A peer that was already unreachable stays unreachable.
             if peer.unreachable_at > now.saturating_sub(idle) {
@@ -133,6 +124,12 @@ impl FailureDetector {
                 peer.unreachable_at += idle;
             }
         }
+    }
+
+    /// Whether a pause of this node has ended less than `time` ago.
+    pub fn has_resumed_within(&mut self, time: Duration, now: Duration) -> bool {
+        self.record_activity(now);
+        self.resumed_at.is_some_and(|at| now < at + time)
     }
 
     /// Whether a peer is considered alive.
@@ -221,7 +218,7 @@ impl Peer {
             probe!("cluster: peer is flapping");
             let doublings = u32::try_from(recoveries - FLAPPING_RECOVERIES).unwrap_or(u32::MAX);
             let factor = 2_u32.saturating_pow(doublings);
-            let penalty = STEADY_AFTER.saturating_mul(factor).min(STEADY_AFTER_MAX);
+            let penalty = STEADY_AFTER.saturating_mul(factor).min(RECOVERIES_WINDOW);
             self.steady_at = now + penalty;
         }
     }
@@ -285,16 +282,6 @@ mod tests {
         }
         for phi in [1.0, 8.0, 100.0] {
             assert!((phi_at(deviations_at(phi)) - phi).abs() < 1e-6);
-        }
-    }
-
-    #[test]
-    fn other_messages_keep_a_peer_reachable_for_three_seconds() {
-        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
-        send_heartbeats(&mut liveness, 0, 10_100);
-        for at in (10_200..14_000).step_by(200) {
-            liveness.record_message(PEER, ms(at));
-            assert_eq!(liveness.is_reachable(PEER, ms(at)), at < 13_000, "{at}");
         }
     }
 
@@ -375,6 +362,8 @@ mod tests {
         // The node pauses for ten seconds, and is then queried before any heartbeat arrives.
         assert!(liveness.is_reachable(PEER, ms(20_000)));
         assert!(!liveness.record_heartbeat(PEER, ms(20_010)));
+        assert!(liveness.has_resumed_within(ms(20), ms(20_010)));
+        assert!(!liveness.has_resumed_within(ms(10), ms(20_010)));
         assert_eq!(liveness.peer_state(PEER, ms(20_010)).recoveries, 0);
         // A peer that stays silent after the pause becomes unreachable.
         silence(&mut liveness, 20_100, 21_000);

@@ -290,6 +290,8 @@ bugs! {
     EstimateIgnoresLosses = "estimate-ignores-losses",
     /// A leader that hears no quorum keeps sending heartbeats.
     NoCheckQuorum = "no-check-quorum",
+    /// A node that was paused takes its peers' reports of its silence for a partition.
+    PauseAsPartition = "pause-as-partition",
     /// A leader waits indefinitely for a leadership transfer, and quiesces meanwhile.
     TransferWithoutTimeout = "transfer-without-timeout",
     /// Idle ranges do not wake for a restarted replica.

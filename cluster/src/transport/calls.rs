@@ -48,7 +48,6 @@ pub enum CallError {
 #[derive(Debug)]
 struct Pending {
     to: NodeId,
-    class: Class,
     response_sender: oneshot::Sender<Result<Body, CallError>>,
 }
 
@@ -205,7 +204,7 @@ impl Calls {
             }
         }
         let (response_sender, receiver) = oneshot::channel();
-        self.pending.lock().insert(id, Pending { to, class, response_sender });
+        self.pending.lock().insert(id, Pending { to, response_sender });
         let _guard = PendingGuard { calls: self, id };
         self.transport.send(to, class, envelope)?;
         match receiver.await {
@@ -242,11 +241,10 @@ impl Calls {
         self.probes.lock().record_heartbeat(from);
     }
 
-    /// Fails all calls to a peer whose connection broke.
-    pub fn fail_pending(&self, peer: NodeId, class: Class) {
+    /// Fails all calls to a peer whose connections broke.
+    pub fn fail_pending(&self, peer: NodeId) {
         let mut pending = self.pending.lock();
-        let lost = |_: &u64, p: &mut Pending| p.to == peer && p.class == class;
-        let mut lost: Vec<_> = pending.extract_if(lost).collect();
+        let mut lost: Vec<_> = pending.extract_if(|_, call| call.to == peer).collect();
         lost.sort_unstable_by_key(|(id, _)| *id);
         for (_, call) in lost {
             let _ = call.response_sender.send(Err(CallError::ConnectionLost));

@@ -10,11 +10,10 @@ use quorate_types::NodeId;
 use tokio::time::Instant;
 
 use super::Class;
+use crate::failure_detector::SILENCE_MAX;
 
 /// A request that has been in transit for this long times out anyway.
 pub(super) const TRANSIT_MAX: Duration = Duration::from_secs(600);
-/// A peer that has sent no heartbeat for this long is not just slow to receive.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Minimum time between two probes on a connection.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -61,7 +60,7 @@ impl Probes {
 
     /// Records a response, if it belongs to a probe.
     pub(super) fn complete(&mut self, from: NodeId, id: u64) {
-        for class in [Class::Consensus, Class::Bulk] {
+        for class in Class::ALL {
             if let Some(probes) = self.connections.get_mut(&(from, class))
                 && let Some(sent_at) = probes.outstanding.remove(&id)
             {

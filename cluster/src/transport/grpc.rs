@@ -1,6 +1,8 @@
 //! The real transport: one gRPC stream per peer and class, dialled by the sender, carrying frames
 //! of many envelopes. A node sends on the streams that it dialled and receives on those that its
 //! peers dialled. With TLS, both sides must present node certificates.
+//!
+//! The streams to a peer open and close together, so a peer that gets heartbeats can also get requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -8,6 +10,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::future::{select_all, try_join_all};
 use futures::{Stream, StreamExt};
 use prost::Message;
 use quorate_proto::internal::envelope::Body;
@@ -35,16 +38,12 @@ const BUSY_ENVELOPES_MIN: usize = 3;
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Maximum framing overhead for a single envelope.
 const FRAME_OVERHEAD_BYTES: usize = 16;
-/// Connecting takes one round trip, and a host that is down never responds.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Once connected, a listener is known to exist, so the first response may take longer.
-const GREETING_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Time for a replaced connection to deliver its messages in flight.
-const RENEWAL_TIMEOUT: Duration = Duration::from_millis(2_000);
+/// A peer gets this long to accept a connection, to open or end a stream, and to respond to a ping. The silence of a host
+/// that is down only leads to a new connection.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(400);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(2000);
 /// The receiver sends an empty frame this often, so that the dialler needs no ping while the connection works.
 /// On a slow link, a ping would wait in the socket's buffer until it times out, and all queued data would be lost.
 const EMPTY_FRAME_INTERVAL: Duration = Duration::from_millis(400);
@@ -74,16 +73,14 @@ pub struct TransportOptions {
 #[derive(Debug)]
 struct PeerLanes {
     address: String,
-    consensus: Arc<Lane>,
-    bulk: Arc<Lane>,
-    tasks: Vec<tokio::task::AbortHandle>,
+    /// By class.
+    lanes: Arc<[Lane; Class::ALL.len()]>,
+    dialler: tokio::task::AbortHandle,
 }
 
 impl Drop for PeerLanes {
     fn drop(&mut self) {
-        for task in &self.tasks {
-            task.abort();
-        }
+        self.dialler.abort();
     }
 }
 
@@ -113,26 +110,17 @@ impl GrpcTransport {
     }
 
     fn dial(&self, id: NodeId, address: &str, handler: &Weak<dyn PeerHandler>) -> PeerLanes {
-        let mut lanes = PeerLanes {
+        let dialler = Dialler {
+            options: self.options.clone(),
+            to: id,
             address: address.to_string(),
-            consensus: Arc::default(),
-            bulk: Arc::default(),
-            tasks: Vec::new(),
+            other_address: self.fallbacks.lock().get(&id).cloned(),
+            lanes: Arc::default(),
+            handler: handler.clone(),
+            last_rejection: Mutex::default(),
         };
-        for (class, lane) in [(Class::Consensus, &lanes.consensus), (Class::Bulk, &lanes.bulk)] {
-            let dialler = Dialler {
-                options: self.options.clone(),
-                to: id,
-                address: address.to_string(),
-                other_address: self.fallbacks.lock().get(&id).cloned(),
-                class,
-                lane: lane.clone(),
-                handler: handler.clone(),
-                last_rejection: Mutex::default(),
-            };
-            lanes.tasks.push(tokio::spawn(dialler.run()).abort_handle());
-        }
-        lanes
+        let (address, lanes) = (address.to_string(), dialler.lanes.clone());
+        PeerLanes { address, lanes, dialler: tokio::spawn(dialler.run()).abort_handle() }
     }
 }
 
@@ -163,29 +151,23 @@ impl PeerTransport for GrpcTransport {
 
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {
         let peers = self.peers.read();
-        let lanes = peers.get(&to).ok_or(SendError::Unknown)?;
-        let lane = match class {
-            Class::Consensus => &lanes.consensus,
-            Class::Bulk => &lanes.bulk,
-        };
-        lane.send(envelope)
+        peers.get(&to).ok_or(SendError::Unknown)?.lanes[class as usize].send(envelope)
     }
 
     fn connected(&self, to: NodeId) -> bool {
         let peers = self.peers.read();
-        peers.get(&to).is_some_and(|lanes| lanes.consensus.is_connected())
+        peers.get(&to).is_some_and(|peer| peer.lanes.iter().all(Lane::is_connected))
     }
 }
 
-/// Maintains one stream to one peer, reconnecting as needed.
+/// Maintains the streams to one peer, reconnecting as needed.
 struct Dialler {
     options: TransportOptions,
     to: NodeId,
     address: String,
     /// The address to dial next if `address` fails.
     other_address: Option<String>,
-    class: Class,
-    lane: Arc<Lane>,
+    lanes: Arc<[Lane; Class::ALL.len()]>,
     handler: Weak<dyn PeerHandler>,
     /// The last rejection, so that it is logged only once.
     last_rejection: Mutex<String>,
@@ -198,7 +180,7 @@ impl Dialler {
             match self.exchange().await {
                 Ok(()) => pause = RECONNECT_PAUSE_MIN,
                 Err(problem) => {
-                    tracing::debug!(to = %self.to, class = ?self.class, problem, "not connected");
+                    tracing::debug!(to = %self.to, problem, "not connected");
                     pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
                     if let Some(other) = &mut self.other_address {
                         std::mem::swap(&mut self.address, other);
@@ -208,37 +190,51 @@ impl Dialler {
             let Some(handler) = self.handler.upgrade() else {
                 return;
             };
-            self.lane.drop_old_responses();
-            handler.lost(self.to, self.class);
+            self.lanes.iter().for_each(Lane::drop_old_responses);
+            handler.lost(self.to);
             drop(handler);
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// One connection, from dialling to its end.
+    /// One connection of each class, from dialling until the first of them ends.
     async fn exchange(&self) -> Result<(), String> {
-        let mut certificates = self.options.credentials.as_ref().map(|it| it.changes());
+        let certificates = self.options.credentials.as_ref().map(|it| it.changes());
+        let opened = try_join_all(Class::ALL.map(|class| self.open(class))).await?;
+        let held = Class::ALL.into_iter().zip(opened).map(|(class, (sender, responses))| {
+            self.lanes[class as usize].connect(sender);
+            Box::pin(self.hold(class, responses, certificates.clone()))
+        });
+        let held = select_all(held);
+        tracing::debug!(to = %self.to, "connected");
+        let (ended, ..) = held.await;
+        self.lanes.iter().for_each(Lane::disconnect);
+        ended
+    }
+
+    /// Opens one stream. Returns its queue, and the peer's side of it.
+    async fn open(
+        &self,
+        class: Class,
+    ) -> Result<(mpsc::Sender<Envelope>, Streaming<Frame>), String> {
         let channel = self.connect().await?;
         let (sender, receiver) = self.queue();
-        let mut responses = self.call(channel, receiver).await?;
-        self.lane.connect(sender);
-        tracing::debug!(to = %self.to, class = ?self.class, "connected");
-        // The peer sends only empty frames on this call; its end is the connection's end.
-        let ended = loop {
+        Ok((sender, self.call(class, channel, receiver).await?))
+    }
+
+    /// Keeps a stream open until it ends, also across changes of the certificates.
+    async fn hold(
+        &self,
+        class: Class,
+        mut responses: Streaming<Frame>,
+        mut certificates: Option<watch::Receiver<()>>,
+    ) -> Result<(), String> {
+        loop {
             tokio::select! {
-                response = responses.message() => match response {
-                    Ok(Some(_)) => {}
-                    Ok(None) => break Ok(()),
-                    Err(status) => break self.check_rejection(&status),
-                },
-                () = changed(&mut certificates) => match self.renew(&mut responses).await {
-                    Ok(()) => {}
-                    Err(problem) => break Err(problem),
-                }
+                ended = await_end(&mut responses) => return ended.or_else(|it| self.check_rejection(&it)),
+                () = changed(&mut certificates) => self.renew(class, &mut responses).await?,
             }
-        };
-        self.lane.disconnect();
-        ended
+        }
     }
 
     /// Fails if the peer has ended the stream with a rejection, so that its other address is dialled next.
@@ -267,45 +263,38 @@ impl Dialler {
 
     /// Replaces the connection with one that uses new certificates. New messages wait until all
     /// earlier ones have arrived, so none is lost or reordered.
-    async fn renew(&self, responses: &mut Streaming<Frame>) -> Result<(), String> {
+    async fn renew(&self, class: Class, responses: &mut Streaming<Frame>) -> Result<(), String> {
         let channel = match self.connect().await {
             Ok(channel) => channel,
             Err(problem) => {
                 // Keep using the old connection.
-                tracing::debug!(to = %self.to, class = ?self.class, problem, "failed to reconnect");
+                tracing::debug!(to = %self.to, ?class, problem, "failed to reconnect");
                 return Ok(());
             }
         };
         let (sender, receiver) = self.queue();
         // Without a sender the old queue ends, and with it the call.
-        self.lane.connect(sender);
-        let delivered = tokio::time::timeout(RENEWAL_TIMEOUT, async {
-            loop {
-                match responses.message().await {
-                    Ok(Some(_)) => {}
-                    Ok(None) => break Ok(()),
-                    Err(status) => break Err(status.message().to_string()),
-                }
-            }
-        });
-        let delivered = delivered.await;
-        delivered.unwrap_or_else(|_| Err("old connection did not close in time".to_string()))?;
-        *responses = self.call(channel, receiver).await?;
-        tracing::debug!(to = %self.to, class = ?self.class, "connected with new certificates");
+        self.lanes[class as usize].connect(sender);
+        let ended = tokio::time::timeout(RESPONSE_TIMEOUT, await_end(responses)).await;
+        let ended = ended.map_err(|_| "old connection did not close in time")?;
+        ended.map_err(|status| status.message().to_string())?;
+        *responses = self.call(class, channel, receiver).await?;
+        tracing::debug!(to = %self.to, ?class, "connected with new certificates");
         Ok(())
     }
 
     /// Opens a stream that sends the queue's messages.
     async fn call(
         &self,
+        class: Class,
         channel: Channel,
         queue: mpsc::Receiver<Envelope>,
     ) -> Result<Streaming<Frame>, String> {
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
             .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES);
-        let request = self.request(frames(queue))?;
-        let calling = tokio::time::timeout(GREETING_TIMEOUT, client.exchange(request));
+        let request = self.request(class, frames(queue))?;
+        let calling = tokio::time::timeout(RESPONSE_TIMEOUT, client.exchange(request));
         match calling.await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
@@ -320,10 +309,8 @@ impl Dialler {
 
     /// Logs a rejection by or of a peer. It persists until an operator changes a setting.
     fn log_rejection(&self, problem: &str) {
-        // Both connections get the same rejection, so log it for only one.
-        let should_log = self.class == Class::Consensus;
         let mut logged = self.last_rejection.lock();
-        if should_log && *logged != problem {
+        if *logged != problem {
             *logged = problem.to_string();
             let (to, address) = (self.to, &self.address);
             tracing::warn!("node {to} at {address} {logged}");
@@ -335,15 +322,15 @@ impl Dialler {
             .map_err(|error| error.to_string())?
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_timeout(RESPONSE_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let Some(credentials) = &self.options.credentials else {
-            let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
+            let endpoint = endpoint.connect_timeout(RESPONSE_TIMEOUT);
             return endpoint.connect().await.map_err(|error| error.to_string());
         };
-        let connector = Connector::to_peers(credentials.clone(), CONNECT_TIMEOUT);
+        let connector = Connector::to_peers(credentials.clone(), RESPONSE_TIMEOUT);
         let connecting = endpoint.connect_with_connector(connector).await;
         connecting.map_err(|error| match tls_error_message(&error) {
             Some(rejection) => {
@@ -354,17 +341,13 @@ impl Dialler {
         })
     }
 
-    fn request<S>(&self, frames: S) -> Result<Request<S>, String> {
+    fn request<S>(&self, class: Class, frames: S) -> Result<Request<S>, String> {
         let mut request = Request::new(frames);
-        let class = match self.class {
-            Class::Consensus => "consensus",
-            Class::Bulk => "bulk",
-        };
         let headers = [
             (HEADER_FROM, self.options.node.0.to_string()),
             (HEADER_TO, self.to.0.to_string()),
             (HEADER_CLUSTER, self.options.cluster.clone()),
-            (HEADER_CLASS, class.to_string()),
+            (HEADER_CLASS, format!("{class:?}").to_lowercase()),
             (HEADER_KEEPALIVE, true.to_string()),
         ];
         for (name, value) in headers {
@@ -381,6 +364,12 @@ const fn rejection_code(rejection: Rejection) -> Code {
         Rejection::OtherCluster => Code::FailedPrecondition,
         Rejection::DuplicateId => Code::AlreadyExists,
     }
+}
+
+/// Waits for the end of a call, and so of its connection. The peer sends only empty frames on it.
+async fn await_end(responses: &mut Streaming<Frame>) -> Result<(), Status> {
+    while responses.message().await?.is_some() {}
+    Ok(())
 }
 
 /// Waits until the certificates change. Never returns without certificates.

@@ -13,7 +13,7 @@ use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use super::SendError;
 
-/// How long a response waits for a connection. It covers several attempts to connect.
+/// How long a response waits for a connection. It covers several refused attempts to connect.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Once this many responses or bytes are waiting, further responses are dropped.
 const WAITING_MAX: usize = 1_024;

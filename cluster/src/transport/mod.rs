@@ -44,20 +44,25 @@ pub const ENTRY_MAX_BYTES: usize = ENVELOPE_MAX_BYTES;
 /// contain them, and they must reach all replicas.
 pub const PEER_MESSAGE_MAX_BYTES: usize = 40 << 20;
 
-/// Which of the two connections of a pair of nodes a message takes.
+/// Which of the connections of a pair of nodes a message takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// Small, latency-sensitive messages: appends, votes, heartbeats, reads.
+    /// Small, latency-sensitive messages: appends and reads.
     Consensus,
     /// Large messages that can wait: snapshots, and large client requests and responses.
     Bulk,
+    /// Messages that must never wait behind data: heartbeats and votes.
+    Control,
 }
 
 /// Client requests and responses of at least this size use the bulk connection, so that they do not
-/// delay heartbeats. On a slow link, a burst of them takes seconds.
+/// delay appends. On a slow link, a burst of them takes seconds.
 const BULK_BYTES_MIN: usize = 8 << 10;
 
 impl Class {
+    /// All classes, in the order of their discriminants.
+    pub const ALL: [Class; 3] = [Class::Consensus, Class::Bulk, Class::Control];
+
     /// The class of a forwarded client request or response.
     pub fn by_size(message: &impl prost::Message) -> Class {
         if message.encoded_len() < BULK_BYTES_MIN { Class::Consensus } else { Class::Bulk }
@@ -128,8 +133,8 @@ pub trait PeerHandler: Send + Sync {
         let _ = peer;
         None
     }
-    /// Called when a connection to a peer breaks. Unanswered messages may have been lost.
-    fn lost(&self, peer: NodeId, class: Class);
+    /// Called when the connections to a peer break. Unanswered messages may have been lost.
+    fn lost(&self, peer: NodeId);
 }
 
 /// A shared transport.

@@ -81,7 +81,7 @@ struct State {
     /// The random streams: one for each lane, or one under `None` for all.
     streams: HashMap<Option<Lane>, SmallRng>,
     has_stream_per_lane: bool,
-    /// The bandwidth of each lane. `None` is unlimited.
+    /// The bandwidth of each link, which its lanes share. `None` is unlimited.
     bytes_per_second: Option<NonZeroU64>,
     /// When each lane will have transmitted the messages sent so far.
     transmits_until: HashMap<Lane, Instant>,
@@ -174,13 +174,22 @@ impl State {
         per_mille > 0 && self.below(lane, 1_000) < per_mille
     }
 
-    /// When the last byte of a message has left its sender, if the first may leave at `begin`.
+    /// When the last byte of a message has left its sender, if the first may leave at `begin`. The busy lanes of a link
+    /// get equal shares, as TCP connections do. Only the later messages of the other lanes pay for this one.
     fn transmit(&mut self, lane: Lane, begin: Instant, envelope: &Envelope) -> Instant {
         let Some(bytes_per_second) = self.bytes_per_second else { return begin };
-        let time = envelope.encoded_len() as u64 * 1_000_000_000 / bytes_per_second;
-        let until = self.transmits_until.entry(lane).or_insert(begin);
-        *until = begin.max(*until) + Duration::from_nanos(time);
-        *until
+        let nanos = envelope.encoded_len() as u64 * 1_000_000_000 / bytes_per_second;
+        let begin = self.transmits_until.get(&lane).map_or(begin, |until| begin.max(*until));
+        let (time, mut end) = (Duration::from_nanos(nanos), begin + Duration::from_nanos(nanos));
+        for class in Class::ALL {
+            if let Some(until) = self.transmits_until.get_mut(&(lane.0, lane.1, class)) {
+                let overlap = until.saturating_duration_since(begin).min(time);
+                *until += overlap;
+                end += overlap;
+            }
+        }
+        self.transmits_until.insert(lane, end);
+        end
     }
 }
 
@@ -371,9 +380,7 @@ impl SimulatedNetwork {
         self.state.lock().record_delay(node, to, Duration::MAX);
         let handler = self.state.lock().handlers.get(&node).cloned();
         if let Some(handler) = handler.and_then(|handler| handler.upgrade()) {
-            for class in [Class::Consensus, Class::Bulk] {
-                handler.lost(to, class);
-            }
+            handler.lost(to);
         }
     }
 
@@ -410,7 +417,7 @@ impl SimulatedNetwork {
         self.state.lock().has_stream_per_lane = true;
     }
 
-    /// Limits the bandwidth of each direction of each connection. Zero removes the limit.
+    /// Limits the bandwidth of each direction of each link. Zero removes the limit.
     pub fn set_bandwidth(&self, bytes_per_second: u64) {
         self.state.lock().bytes_per_second = NonZeroU64::new(bytes_per_second);
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use quorate_proto::internal::Failure;
 use quorate_proto::internal::envelope::Body;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
@@ -45,7 +46,7 @@ impl PeerHandler for Queue {
 
     fn rejected(&self, _: NodeId, _: Rejection) {}
 
-    fn lost(&self, _: NodeId, _: Class) {}
+    fn lost(&self, _: NodeId) {}
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,9 +101,25 @@ async fn both_addresses_of_an_unreachable_peer_are_dialled() {
     transport.set_fallback(PEER, &configured.local_addr().unwrap().to_string());
     transport.set_peer(PEER, &registered.local_addr().unwrap().to_string());
     for listener in [&registered, &configured, &registered] {
-        // One connection of each class. Dropping it fails the attempt.
-        for _ in 0..2 {
-            timeout(TIMEOUT * 15, listener.accept()).await.unwrap().unwrap();
-        }
+        // One connection of each class. Dropping any of them fails the attempt.
+        let accepted = futures::future::try_join_all(Class::ALL.map(|_| listener.accept()));
+        timeout(TIMEOUT * 15, accepted).await.unwrap().unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connections_of_a_simulated_link_share_its_bandwidth() {
+    let network = SimulatedNetwork::new(1);
+    network.set_bandwidth(1_000);
+    let link = network.link(NodeId(1));
+    let seconds = |class, bytes| {
+        let failure = Failure { problem: "x".repeat(bytes), ..Failure::default() };
+        let envelope = Envelope { body: Some(Body::Failure(failure)), ..Envelope::default() };
+        link.send(PEER, class, envelope).unwrap();
+        network.take_delays()[&(NodeId(1), PEER)].as_secs()
+    };
+    assert_eq!(seconds(Class::Bulk, 10_000), 10);
+    assert_eq!(seconds(Class::Control, 100), 0);
+    assert_eq!(seconds(Class::Consensus, 3_000), 6);
+    assert_eq!(seconds(Class::Bulk, 1_000), 14);
 }

@@ -24,7 +24,7 @@ use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::causal::MARK_UNABSORBED;
-use quorate_types::{NodeId, RangeId, probe};
+use quorate_types::{NodeId, RangeId};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::append_batching::{CoalescedAppends, PacedAppends};
@@ -232,7 +232,6 @@ impl NetworkFactory {
             )),
             probe: Arc::default(),
             sends_heartbeats: false,
-            is_heartbeat_late: Arc::default(),
         }
     }
 }
@@ -257,8 +256,6 @@ pub(crate) struct Network {
     pub(super) probe: Arc<ProbeResult>,
     /// Whether openraft uses this client for heartbeats instead of replication.
     sends_heartbeats: bool,
-    /// Whether the last heartbeat got no response on the consensus connection.
-    is_heartbeat_late: Arc<AtomicBool>,
 }
 
 impl Network {
@@ -290,25 +287,6 @@ impl Network {
         self.append_within(request, APPEND_TIMEOUT + self.sync_times.margin(self.target)).await
     }
 
-    /// Sends a heartbeat, on both connections if the last one was late. On a slow link it can wait behind a large append
-    /// for longer than an election timeout, and no leader would last until that entry has arrived.
-    async fn heartbeat(&self, body: Body, timeout: Duration) -> Result<Body, CallError> {
-        let is_late = self.is_heartbeat_late.swap(true, Ordering::Relaxed);
-        let copy = is_late.then(|| body.clone());
-        let bulk = async { self.call(Class::Bulk, copy?, timeout).await.ok() };
-        tokio::select! {
-            biased;
-            response = self.call(Class::Consensus, body, timeout) => {
-                self.is_heartbeat_late.store(response.is_err(), Ordering::Relaxed);
-                response
-            }
-            Some(response) = bulk => {
-                probe!("raft: a heartbeat overtook a large append");
-                Ok(response)
-            }
-        }
-    }
-
     /// Sends one request. The time to store its entries is added to `timeout`.
     async fn append_within(
         &self,
@@ -327,7 +305,7 @@ impl Network {
         let body = Body::Append(request);
         let sent_at = tokio::time::Instant::now();
         let response = if self.sends_heartbeats {
-            self.heartbeat(body, timeout).await
+            self.call(Class::Control, body, timeout).await
         } else {
             self.transfer(Class::Consensus, body, timeout + write_time).await
         };
@@ -545,7 +523,7 @@ impl RaftNetworkV2<Consensus> for Network {
         let timeout = pace::scale_timeout(option.hard_ttl())
             + SYNC_TIME_MAX
             + self.sync_times.margin(self.target);
-        match self.call(Class::Consensus, body, timeout).await {
+        match self.call(Class::Control, body, timeout).await {
             Ok(Body::VoteResponse(response)) => {
                 let response = vote_response_from_wire(&response);
                 election.lock().record_response(self.target, response.last_log_id);
@@ -561,7 +539,7 @@ impl RaftNetworkV2<Consensus> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<Consensus>, RPCError<Consensus>> {
         let body = Body::Vote(vote_request_to_wire(&request, true));
-        match self.call(Class::Consensus, body, pace::scale_timeout(option.hard_ttl())).await {
+        match self.call(Class::Control, body, pace::scale_timeout(option.hard_ttl())).await {
             Ok(Body::VoteResponse(mut response)) => {
                 let term = vote_to_wire(&request.vote).term;
                 response.granted &= !self.replication.tiebreak.is_yielding(term);

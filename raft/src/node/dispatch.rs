@@ -77,9 +77,6 @@ impl PeerHandler for Inner {
                 }
             }
         }
-        if matches!(known, Some(Admission::Accept)) {
-            self.peers.record_message(from);
-        }
         Ok(())
     }
 
@@ -99,8 +96,8 @@ impl PeerHandler for Inner {
         })
     }
 
-    fn lost(&self, peer: NodeId, class: Class) {
-        self.calls.fail_pending(peer, class);
+    fn lost(&self, peer: NodeId) {
+        self.calls.fail_pending(peer);
     }
 }
 
@@ -171,7 +168,7 @@ impl Inner {
     pub(super) fn send_heartbeat(&self, to: NodeId) {
         // A peer that is ignored must consider this node down, or it would wait for its responses.
         if !self.peers.runs_outdated_release(to) {
-            let _ = self.calls.notify(to, Class::Consensus, 0, Body::Beat(self.heartbeat_for(to)));
+            let _ = self.calls.notify(to, Class::Control, 0, Body::Beat(self.heartbeat_for(to)));
         }
     }
 
@@ -336,8 +333,8 @@ impl Inner {
             loop {
                 tokio::select! {
                     biased;
-                    Some((range, id, body)) = in_flight.next() => {
-                        calls.respond(from, Class::Consensus, range, id, body);
+                    Some((class, range, id, body)) = in_flight.next() => {
+                        calls.respond(from, class, range, id, body);
                     }
                     append = receiver.recv() => match append {
                         // Futures are first polled in push order, and submit their request to openraft on
@@ -356,18 +353,20 @@ impl Inner {
         let Some(group) = self.groups.get(range) else {
             return self.refuse(from, range, id, "this node has no replica of the range");
         };
-        if matches!(body, Body::Vote(_)) {
+        let is_vote = matches!(body, Body::Vote(_));
+        let class = if is_vote { Class::Control } else { Class::Consensus };
+        if is_vote {
             // Ensures that a new leader knows the clocks of a majority. If this is lost, so is the vote.
             self.send_heartbeat(from);
             self.wake_for_candidate(&group, from);
         }
         if let Some(response) = try_serve(&group, &body) {
-            return self.calls.respond(from, Class::Consensus, range.0, id, response);
+            return self.calls.respond(from, class, range.0, id, response);
         }
         let calls = self.calls.clone();
         tokio::spawn(async move {
             let response = serve(&group, body).await;
-            calls.respond(from, Class::Consensus, range.0, id, response);
+            calls.respond(from, class, range.0, id, response);
         });
     }
 
@@ -440,7 +439,7 @@ impl Inner {
                 let (calls, class) = (calls.clone(), request.class());
                 let is_page = matches!(request.request, Some(Request::Page(_)));
                 let respond = move |response| {
-                    // A small page must not wait behind repair, nor a large one delay heartbeats.
+                    // A small page must not wait behind repair, nor a large one delay appends.
                     let class = if is_page { Class::by_size(&response) } else { class };
                     let body = Body::EventualResponse(Box::new(response));
                     calls.respond(from, class, range.0, id, body);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
+use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::Revision;
@@ -41,8 +42,9 @@ pub(super) fn failure(problem: &str) -> Body {
     Body::Failure(wire::Failure { problem: problem.to_string(), answer_bytes: 0 })
 }
 
-/// Returns the range, the request's ID and the response.
-pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
+/// Returns the response's class, the range, the request's ID and the response.
+pub(super) async fn serve_append(append: QueuedAppend) -> (Class, u64, u64, Body) {
+    let class = if append.request.entries.is_empty() { Class::Control } else { Class::Consensus };
     let range = append.group.range.0;
     let committed = append.request.committed.map_or(0, |id| id.index);
     append.group.record_leader_commit(committed);
@@ -64,7 +66,7 @@ pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
     if append.has_woken_group {
         append.group.update_election_timer();
     }
-    (range, append.id, body)
+    (class, range, append.id, body)
 }
 
 /// Starts serving a request, and returns the response if it needs no waiting. Otherwise call [`serve`].

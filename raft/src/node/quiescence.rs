@@ -150,7 +150,7 @@ impl Inner {
     pub(crate) fn send_quiesce(&self, group: &Group, quiesce: wire::Quiesce) {
         for peer in group.raft.voter_ids().filter(|id| *id != group.id) {
             let body = Body::Quiesce(quiesce);
-            let _ = self.calls.notify(node_of(peer), Class::Consensus, group.range.0, body);
+            let _ = self.calls.notify(node_of(peer), Class::Control, group.range.0, body);
         }
     }
 }

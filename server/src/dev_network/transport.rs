@@ -119,7 +119,7 @@ impl DevTransport {
                 if sent.is_err()
                     && let Some(handler) = handler.get().and_then(Weak::upgrade)
                 {
-                    handler.lost(to, class);
+                    handler.lost(to);
                 }
             }
         });

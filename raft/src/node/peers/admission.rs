@@ -7,18 +7,10 @@ use quorate_cluster::version::{ClusterVersion, OLDEST_VERSION};
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
-use tokio::time::Instant;
 
 use crate::node::catalog::is_other_cluster;
 use crate::node::peers::Peers;
-use crate::node::peers::processes::{Admission, EVIDENCE_AGE_MAX, Evidence, Processes};
-
-/// A process whose release is older than the previous one.
-pub(super) struct OutdatedProcess {
-    incarnation: u64,
-    /// When its last heartbeat arrived.
-    heard_at: Instant,
-}
+use crate::node::peers::processes::{Admission, Evidence, Processes};
 
 impl Peers {
     /// Decides whether a process speaks for the node `from`, given its next message if that is a heartbeat.
@@ -28,18 +20,23 @@ impl Peers {
         incarnation: u64,
         heartbeat: Option<&wire::NodeBeat>,
     ) -> Admission {
-        if self.is_outdated(from, incarnation, heartbeat) {
-            return Admission::Ignore;
-        }
-        if is_planted(Bug::TrustAnyProcess) {
-            return Admission::Accept;
-        }
         let evidence = heartbeat.map_or_else(Evidence::default, |heartbeat| Evidence {
-            is_heartbeat: true,
+            version: Some(ClusterVersion(heartbeat.version)),
             echoed: self.echoed_uptime(heartbeat),
             is_foreign: is_other_cluster(self.catalog.borrow().cluster_id(), heartbeat.cluster),
         });
+        if is_planted(Bug::TrustAnyProcess) {
+            return Admission::Accept;
+        }
         let now = self.started_at.elapsed();
+        if let Some(version) = evidence.version.filter(|it| *it < OLDEST_VERSION)
+            && !self.runs_outdated_release(from)
+        {
+            tracing::warn!(
+                "ignoring node {from}: its binary supports cluster version {version}, and this one needs at least \
+                 {OLDEST_VERSION}; start it with this release"
+            );
+        }
         let admission =
             self.processes.lock().entry(from).or_default().admit(incarnation, evidence, now);
         match admission {
@@ -51,36 +48,9 @@ impl Peers {
         }
     }
 
-    /// Whether a process runs a release older than the previous one. Logs that once for each process.
-    fn is_outdated(
-        &self,
-        from: NodeId,
-        incarnation: u64,
-        heartbeat: Option<&wire::NodeBeat>,
-    ) -> bool {
-        let mut outdated = self.outdated.lock();
-        let is_known = outdated.get(&from).is_some_and(|it| it.incarnation == incarnation);
-        let Some(version) = heartbeat.map(|it| ClusterVersion(it.version)) else {
-            // The releases without an incarnation do not start a connection with a heartbeat.
-            return incarnation == 0 || is_known;
-        };
-        if version >= OLDEST_VERSION {
-            outdated.remove(&from);
-            return false;
-        }
-        outdated.insert(from, OutdatedProcess { incarnation, heard_at: Instant::now() });
-        if !is_known {
-            tracing::warn!(
-                "ignoring node {from}: its binary supports cluster version {version}, and this one needs at least \
-                 {OLDEST_VERSION}; start it with this release"
-            );
-        }
-        true
-    }
-
     /// Whether a peer currently runs a release older than the previous one.
     pub(crate) fn runs_outdated_release(&self, peer: NodeId) -> bool {
-        self.outdated.lock().get(&peer).is_some_and(|it| it.heard_at.elapsed() < EVIDENCE_AGE_MAX)
+        self.check_processes(peer, Processes::runs_outdated_release)
     }
 
     /// This node's uptime when it sent the heartbeat that `heartbeat` echoes.
@@ -143,7 +113,8 @@ impl Peers {
 
     /// The members of an existing cluster that have contacted this node.
     pub(crate) fn calling_members(&self) -> Vec<NodeId> {
-        let mut members = Vec::from_iter(self.outdated.lock().keys().copied());
+        let mut members = Vec::from_iter(self.processes.lock().keys().copied());
+        members.retain(|node| self.check_processes(*node, |it, _| it.has_run_outdated_release()));
         let states = self.states.lock();
         members.extend(states.iter().filter(|(_, it)| it.catalog_epoch > 0).map(|(node, _)| *node));
         members

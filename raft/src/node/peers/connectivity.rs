@@ -6,13 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use quorate_cluster::failure_detector::PeerLiveness;
+use quorate_cluster::failure_detector::{HEARTBEAT_INTERVAL, PeerLiveness};
 use quorate_proto::internal as wire;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 use tracing_mutex::parkinglot::RwLock;
 
 use crate::group::Group;
 use crate::node::peers::Peers;
+
+/// After a pause, this node sends as many heartbeats as the failure detector lets a peer miss.
+const RESUME_HEARTBEATS: u32 = 6;
 
 /// What the latest heartbeat of each peer reported about its health.
 #[derive(Debug, Default)]
@@ -31,10 +35,11 @@ struct PeerReport {
 }
 
 impl PeerReports {
-    /// Records a heartbeat from `peer`.
-    pub(super) fn record(&self, peer: NodeId, heartbeat: &wire::NodeBeat) {
+    /// Records a heartbeat from `peer`, as if `peer` heard the node `excused`.
+    fn record(&self, peer: NodeId, heartbeat: &wire::NodeBeat, excused: Option<NodeId>) {
+        let unheard = heartbeat.unheard.iter().copied();
         let report = PeerReport {
-            unheard: heartbeat.unheard.clone(),
+            unheard: unheard.filter(|node| Some(NodeId(*node)) != excused).collect(),
             unheard_by: heartbeat.unheard_by.clone(),
             routes: heartbeat.routes.clone(),
             stalled_ranges: heartbeat.stalled_ranges.clone(),
@@ -96,6 +101,18 @@ impl PeerReports {
 }
 
 impl Peers {
+    /// Records what a heartbeat reports. A peer that has stopped hearing this node while it was paused is believed only
+    /// once new heartbeats have had time to reach that peer.
+    pub(super) fn record_report(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
+        let (time, now) =
+            (self.scaled_timeout(RESUME_HEARTBEATS * HEARTBEAT_INTERVAL), self.detector_time());
+        let has_resumed = self.detector.lock().has_resumed_within(time, now);
+        let is_excused = has_resumed
+            && self.reports.hears(from, self.node) == Some(true)
+            && !is_planted(Bug::PauseAsPartition);
+        self.reports.record(from, heartbeat, is_excused.then_some(self.node));
+    }
+
     /// Whether `node` is this node or is connected to it.
     pub(crate) fn is_connected_to(&self, node: NodeId) -> bool {
         node == self.node
@@ -128,7 +145,7 @@ impl Peers {
 
     /// The failure detector's view of `peer`, which counts as reachable only if it is connected.
     pub(crate) fn liveness(&self, peer: NodeId) -> PeerLiveness {
-        let now = self.started_at.elapsed();
+        let now = self.detector_time();
         let heard = self.detector.lock().peer_state(peer, now);
         let reachable = self.is_connected_to(peer);
         PeerLiveness {

@@ -111,10 +111,10 @@ impl Peers {
         if heartbeat.cluster == self.catalog.borrow().cluster_id() {
             self.clock.observe_revision(Timestamp(heartbeat.revision_floor));
         }
-        self.reports.record(from, heartbeat);
+        self.record_report(from, heartbeat);
         self.sync_times.record(from, Duration::from_micros(heartbeat.sync_micros));
         self.calls.record_heartbeat(from);
-        let now = self.started_at.elapsed();
+        let now = self.detector_time();
         let was_unreachable = self.detector.lock().record_heartbeat(from, now);
         if was_unreachable {
             tracing::info!(peer = %from, "peer heartbeats resumed");
@@ -143,11 +143,6 @@ impl Peers {
             sent_at: heartbeat.sent,
             received_at: Instant::now(),
         }
-    }
-
-    /// Records that messages arrive from a peer.
-    pub(crate) fn record_message(&self, from: NodeId) {
-        self.detector.lock().record_message(from, self.started_at.elapsed());
     }
 
     /// Sets a peer's state, and returns the previous one.

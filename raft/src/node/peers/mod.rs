@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_cluster::distances::Distances;
+use quorate_cluster::environment::Clock;
 use quorate_cluster::failure_detector::FailureDetector;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::transport::{Calls, SharedTransport};
@@ -32,7 +33,6 @@ use crate::consensus::pace::RoundTrips;
 use crate::consensus::sync_times::SyncTimes;
 use crate::node::catalog::CatalogStore;
 use crate::node::disk_health::DiskHealth;
-use crate::node::peers::admission::OutdatedProcess;
 use crate::node::peers::connectivity::PeerReports;
 use crate::node::peers::heartbeats::PeerState;
 pub(crate) use crate::node::peers::processes::Admission;
@@ -50,6 +50,7 @@ pub(crate) struct Peers {
     transport: SharedTransport,
     calls: Arc<Calls>,
     clock: Arc<NodeClock>,
+    system_clock: Arc<dyn Clock>,
     catalog: Arc<CatalogStore>,
     disk_health: Arc<DiskHealth>,
     incarnation: u64,
@@ -58,8 +59,6 @@ pub(crate) struct Peers {
     detector: Mutex<FailureDetector>,
     states: Mutex<BTreeMap<NodeId, PeerState>>,
     processes: Mutex<BTreeMap<NodeId, Processes>>,
-    /// The peers whose release is too old for this one.
-    outdated: Mutex<BTreeMap<NodeId, OutdatedProcess>>,
     /// Set once a majority has checked this node's disk.
     confirmed: OnceLock<()>,
     reports: PeerReports,
@@ -95,6 +94,7 @@ impl Peers {
             transport: env.transport.clone(),
             calls,
             clock,
+            system_clock: env.clock.clone(),
             catalog,
             disk_health,
             incarnation: env.randomness.next(),
@@ -102,7 +102,6 @@ impl Peers {
             detector: Mutex::new(FailureDetector::new(options.phi_max)),
             states: Mutex::default(),
             processes: Mutex::default(),
-            outdated: Mutex::default(),
             confirmed: OnceLock::new(),
             reports: PeerReports::default(),
             routes: Routes::default(),
@@ -167,9 +166,14 @@ impl Peers {
         version.filter(|_| self.is_alive(node))
     }
 
+    /// The failure detector's time.
+    fn detector_time(&self) -> Duration {
+        self.system_clock.last_running().saturating_duration_since(self.started_at)
+    }
+
     /// Whether the failure detector considers a peer alive.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        let now = self.started_at.elapsed();
+        let now = self.detector_time();
         self.detector.lock().is_reachable(node, now)
     }
 
@@ -181,13 +185,13 @@ impl Peers {
 
     /// Whether a peer is alive and not flapping.
     pub(crate) fn is_steady(&self, node: NodeId) -> bool {
-        let now = self.started_at.elapsed();
+        let now = self.detector_time();
         self.detector.lock().is_steady(node, now)
     }
 
     /// Whether a peer is alive and has not just reconnected.
     pub(crate) fn is_stably_connected(&self, node: NodeId) -> bool {
-        let now = self.started_at.elapsed();
+        let now = self.detector_time();
         self.detector.lock().is_stable(node, now)
     }
 }

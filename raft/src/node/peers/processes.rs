@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_cluster::transport::Rejection;
+use quorate_cluster::version::{ClusterVersion, OLDEST_VERSION};
 use quorate_types::probe;
 
 /// A process keeps its ID for this long after its last message.
@@ -17,15 +18,15 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// original has rejected it by then.
 const MOVE_DELAY: Duration = Duration::from_secs(2);
 /// A peer counts as responding, as outdated, or as replaced by another cluster, for this long after the last evidence.
-pub(super) const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
+const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of other processes that are remembered for an ID.
 const CONTENDERS_MAX: usize = 8;
 
 /// What a heartbeat shows about its sender.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Evidence {
-    /// The message is a heartbeat, which reports the sender's disk.
-    pub(super) is_heartbeat: bool,
+    /// The highest version that it supports. Only a heartbeat has one, and it also reports the sender's disk.
+    pub(super) version: Option<ClusterVersion>,
     /// When this node sent the heartbeat that it echoes.
     pub(super) echoed: Option<Duration>,
     /// It belongs to another cluster.
@@ -56,6 +57,8 @@ struct Holder {
 struct Contender {
     since: Duration,
     is_foreign: bool,
+    /// When its last heartbeat arrived, if its release is older than the previous one.
+    outdated_at: Option<Duration>,
 }
 
 /// The processes that have used one node ID.
@@ -78,9 +81,19 @@ impl Processes {
         evidence: Evidence,
         now: Duration,
     ) -> Admission {
-        let is_foreign = evidence.is_foreign
-            || self.contenders.get(&incarnation).is_some_and(|it| it.is_foreign);
-        if is_foreign {
+        let known = self.contenders.get(&incarnation).copied();
+        match evidence.version {
+            Some(version) if version < OLDEST_VERSION => {
+                self.contender(incarnation, now).outdated_at = Some(now);
+                return Admission::Ignore;
+            }
+            // The releases without an incarnation do not start a connection with a heartbeat.
+            None if incarnation == 0 || known.is_some_and(|it| it.outdated_at.is_some()) => {
+                return Admission::Ignore;
+            }
+            Some(_) | None => {}
+        }
+        if evidence.is_foreign || known.is_some_and(|it| it.is_foreign) {
             probe!("recovery: node of another cluster rejected");
             self.holder.take_if(|holder| holder.incarnation == incarnation);
             self.contender(incarnation, now).is_foreign = true;
@@ -106,7 +119,7 @@ impl Processes {
         };
         holder.heard_at = now;
         holder.responds |= responds;
-        holder.has_reported_disk |= evidence.is_heartbeat;
+        holder.has_reported_disk |= evidence.version.is_some();
         if holder.has_reported_disk { Admission::Accept } else { Admission::AwaitHeartbeat }
     }
 
@@ -114,7 +127,23 @@ impl Processes {
         if self.contenders.len() >= CONTENDERS_MAX && !self.contenders.contains_key(&incarnation) {
             self.contenders.pop_first();
         }
-        self.contenders.entry(incarnation).or_insert(Contender { since: now, is_foreign: false })
+        self.contenders.entry(incarnation).or_insert(Contender {
+            since: now,
+            is_foreign: false,
+            outdated_at: None,
+        })
+    }
+
+    /// Whether a process of a release older than the previous one has been heard since the ID last got a holder.
+    pub(super) fn has_run_outdated_release(&self) -> bool {
+        self.contenders.values().any(|it| it.outdated_at.is_some())
+    }
+
+    /// Whether such a process has been heard recently, and no holder since.
+    pub(super) fn runs_outdated_release(&self, now: Duration) -> bool {
+        let heard_at = self.contenders.values().filter_map(|it| it.outdated_at).max();
+        heard_at > self.holder.map(|it| it.heard_at)
+            && heard_at.is_some_and(|at| now < at + EVIDENCE_AGE_MAX)
     }
 
     /// Whether the process that has the ID has ever received this node's messages.
@@ -148,7 +177,7 @@ mod tests {
     /// Admits a heartbeat. Times are in milliseconds.
     fn hear(processes: &mut Processes, from: u64, echoed: Option<u64>, now: u64) -> Admission {
         let echoed = echoed.map(Duration::from_millis);
-        let evidence = Evidence { is_heartbeat: true, echoed, is_foreign: false };
+        let evidence = Evidence { version: Some(OLDEST_VERSION), echoed, is_foreign: false };
         processes.admit(from, evidence, Duration::from_millis(now))
     }
 
@@ -199,10 +228,23 @@ mod tests {
     }
 
     #[test]
+    fn outdated_process_is_ignored_until_another_one_replaces_it() {
+        let (processes, now) = (&mut Processes::default(), Duration::from_millis(100));
+        let heartbeat = Evidence { version: Some(ClusterVersion(1)), ..Evidence::default() };
+        for evidence in [heartbeat, Evidence::default()] {
+            assert_eq!(processes.admit(OTHER, evidence, now), Admission::Ignore);
+        }
+        assert!(processes.runs_outdated_release(now));
+        assert!(!processes.runs_outdated_release(now + EVIDENCE_AGE_MAX));
+        assert_eq!(hear(processes, ORIGINAL, None, 200), Admission::Accept);
+        assert!(!processes.has_run_outdated_release());
+    }
+
+    #[test]
     fn process_of_another_cluster_never_gets_the_id() {
         let processes = &mut Processes::default();
         let rejected = Admission::Reject(Rejection::OtherCluster);
-        let evidence = Evidence { is_heartbeat: true, echoed: None, is_foreign: true };
+        let evidence = Evidence { version: Some(OLDEST_VERSION), echoed: None, is_foreign: true };
         assert_eq!(processes.admit(OTHER, evidence, Duration::ZERO), rejected);
         assert_eq!(hear(processes, OTHER, None, 10), rejected);
         assert_eq!(hear(processes, ORIGINAL, None, 20), Admission::Accept);
