@@ -183,8 +183,8 @@ impl EventualNode {
         self.parts.repairer.repair_now(range).await
     }
 
-    /// Checks the invariants of this node's replica: every record is settled or due, is not empty, and
-    /// matches the Merkle tree. Reads all its rows.
+    /// Checks the invariants of this node's replica: every record is settled or due, and matches the Merkle
+    /// tree. Only an overlay has empty records, and it has counted its rows. Reads all its rows.
     ///
     /// # Errors
     /// A description of the first violated invariant.
@@ -192,9 +192,6 @@ impl EventualNode {
     pub fn validate(&self, range: RangeId) -> Result<(), String> {
         let replica: Arc<_> = self.parts.replicas.get(range).map_err(|error| error.to_string())?;
         replica.validate(|clock, record: &Record| {
-            if record.is_empty() {
-                return Some("a record is empty");
-            }
             if let Err(dot) = record.validate(clock) {
                 tracing::error!(%dot, "a live value has an unknown dot");
                 return Some("a live value has an unknown dot");

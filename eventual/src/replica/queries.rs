@@ -353,8 +353,11 @@ impl Replica {
             let key = RowKeys::key_of(&row);
             let record = Record::decode(&version.value)?;
             if violation.is_none() && state.is_in_tree(&key) && !due.contains(&key) {
-                violation =
-                    check(&state.clock, &record).map(|rule| format!("{rule}: {key:?} {record:?}"));
+                let is_needless = record.is_empty() && self.committed_state.is_none();
+                let rule = is_needless
+                    .then_some("a record is empty")
+                    .or_else(|| check(&state.clock, &record));
+                violation = rule.map(|rule| format!("{rule}: {key:?} {record:?}"));
             }
             tree.change(&key, None, Some(record_hash(&key, &record)));
             Ok(())
@@ -365,6 +368,11 @@ impl Replica {
         }
         if state.tree_build_cursor.is_none() && tree.root() != state.tree.root() {
             return Err("the hash tree does not match the records".to_owned());
+        }
+        let (counted, stored) = (state.overlay.rows as u64, tree.keys());
+        if state.tree_build_cursor.is_none() && self.committed_state.is_some() && counted != stored
+        {
+            return Err(format!("the overlay counts {counted} rows, but has {stored}"));
         }
         Ok(())
     }

@@ -252,12 +252,20 @@ impl Cluster {
         request: v1::CreateKeyspaceRequest,
     ) -> Result<v1::CreateKeyspaceResponse, String> {
         let name = request.name.clone();
+        let created = self.request_keyspace(request).await?;
+        self.await_keyspace(&name).await?;
+        Ok(created)
+    }
+
+    /// Creates a keyspace through the first node. The others may not know it yet.
+    pub(crate) async fn request_keyspace(
+        &self,
+        request: v1::CreateKeyspaceRequest,
+    ) -> Result<v1::CreateKeyspaceResponse, String> {
         let gateway = self.process(0).ok_or("node 1 is not running")?.gateway;
         let deadline = Instant::now() + READY_TIMEOUT;
         let created = gateway.admin().boxed().create_keyspace(request, deadline).await;
-        let created = created.map_err(|error| chain(&error))?;
-        self.await_keyspace(&name).await?;
-        Ok(created)
+        created.map_err(|error| chain(&error))
     }
 
     /// Serves a request through a node's gateway. Returns `None` if the node is down, or stops first.

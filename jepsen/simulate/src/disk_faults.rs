@@ -105,7 +105,7 @@ impl World {
             raft.engine().failed().map(|it| chain(&*it)),
         ];
         for error in errors.into_iter().flatten().filter(|it| it.contains("os error 28")) {
-            self.report_violation(format!("full disk: node {} stopped: {error}", node_id(at)));
+            self.report_stall(format!("full disk: node {} stopped: {error}", node_id(at)));
         }
     }
 }

@@ -15,7 +15,7 @@ macro_rules! exemptions {
 
         impl Exemption {
             /// All exemptions, each with what it leaves unchecked and why.
-            pub const ALL: [(Exemption, &str); 10] = [$((Exemption::$variant, $reason),)*];
+            pub const ALL: [(Exemption, &str); 9] = [$((Exemption::$variant, $reason),)*];
         }
     };
 }
@@ -23,14 +23,13 @@ macro_rules! exemptions {
 exemptions! {
     CorruptNode => "no liveness check, catch-up check or range change: a node with a corrupt disk may stop or abort at any time",
     UndetectableRollback => "no bit flips in a log's last 4 KiB, and no link between two restored nodes that are cut off: no node can detect that loss",
-    ChangingRange => "no check of liveness, copies or estimates: the range's replicas are changing",
+    ChangingRange => "no check of copies, estimates, `explain` or readiness: the range's replicas are changing. No liveness check while the catalog changes",
     FaultEndedEarly => "no liveness check with a wrong clock, a failing or full disk, or a long delay: it has no rules for them",
     UncertainPrediction => "no check of `explain` or readiness: messages are lost or delayed, or a stalled disk is out of sight",
     SeveralRanges => "no liveness check of scans and bounded reads: they also depend on the keyspace's other ranges",
     UnknownOutcome => "no check that a value or a copy exists: an attempt without a response has an unknown dot, and may have seen anything",
     OperatorArguments => "an operator's request may be invalid: its arguments are drawn at random",
     SessionAfterFault => "a session's request may fail on a healthy cluster: a fault may have delayed a write that it has seen",
-    MixedOverlay => "no invariants for the eventual store of a mixed range: its rows derive from both stores",
 }
 
 /// How often each exemption applied.

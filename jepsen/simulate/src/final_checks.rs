@@ -62,7 +62,7 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
             Err(_) if round < CATCH_UP_ROUNDS_MAX && world.ranges().len() > ranges => {
                 deadline += world.scaled(CATCH_UP_TIMEOUT)
             }
-            Err(problem) => return world.report_violation(problem),
+            Err(problem) => return world.report_stall(problem),
         }
     }
     let idle = put_request(DEFAULT_KEYSPACE, PROBE_KEY, 0, Level::Linearizable);
@@ -71,7 +71,7 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     for (keyspace, request) in probes {
         for at in world.healthy_nodes() {
             if let Err(problem) = await_serving(world, at, keyspace, &request, deadline).await {
-                world.report_violation(problem);
+                world.report_stall(problem);
             }
         }
     }
@@ -87,7 +87,7 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    world.report_violation(format!("not recovered {timeout:?} after healing: {problem}"));
+    world.report_stall(format!("not recovered {timeout:?} after healing: {problem}"));
 }
 
 /// Whether a replica is still fetching the data of the one that it replaces, which may be the last copy.
@@ -203,9 +203,9 @@ async fn await_serving(
 }
 
 impl World {
-    /// Whether the cluster has recovered with all of its nodes.
+    /// Whether further checks can show anything new. A failure of progress or diagnosis ends none.
     pub(crate) fn can_take_more_faults(&self) -> bool {
-        !self.has_new_violation() && !self.exempt_corrupt_node()
+        !self.is_unsafe() && !self.exempt_corrupt_node()
     }
 
     /// A real node rejects a log entry above the message limit, however often it is proposed.

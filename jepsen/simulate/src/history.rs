@@ -11,6 +11,7 @@ use quorate_workloads::{CallOutcome, Event};
 use serde_json::Value as Json;
 
 use crate::trace::{CallLine, Trace};
+use crate::violation::Violation;
 use crate::workload::Workload;
 use crate::world::World;
 
@@ -19,34 +20,6 @@ const MEMORY_MAX_BYTES: usize = 1 << 30;
 /// Histories are short, so a check's steps are not counted. A check gives up after polling its deadline this
 /// many times, which it does every few thousand steps.
 const DEADLINE_POLLS_MAX: u64 = 20_000;
-
-/// A violation found in a run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Violation {
-    /// A description of the violation.
-    pub text: String,
-    /// The affected key, if any, prefixed with its keyspace: `mixed/key-3`.
-    pub key: Option<String>,
-    /// The calls that demonstrate the violation.
-    pub steps: Vec<String>,
-}
-
-impl Violation {
-    /// A violation that no history checker found. It concerns a key if its text starts with a keyspace and names
-    /// one, as in `maps: lost element 7 in key-3`.
-    pub(crate) fn other(text: String) -> Violation {
-        let mut words = text.split([' ', '"', ':']);
-        let key = words
-            .next()
-            .filter(|it| Workload::from_name(it).is_ok())
-            .zip(words.find(|it| it.starts_with("key-")));
-        Violation {
-            key: key.map(|(keyspace, key)| format!("{keyspace}/{key}")),
-            text,
-            steps: Vec::new(),
-        }
-    }
-}
 
 /// The history of one workload. Clones share the same history.
 #[derive(Clone)]
@@ -131,7 +104,7 @@ impl Recorder {
         let name = self.workload.name();
         match check(operations, model, &options, &mut budget) {
             Err(error) => {
-                vec![Violation::other(format!("{name}: failed to check the history: {error}"))]
+                vec![Violation::safety(format!("{name}: failed to check the history: {error}"))]
             }
             Ok(report) if report.verdict == Verdict::Invalid => {
                 let findings = report.findings.iter();
@@ -142,6 +115,7 @@ impl Recorder {
                         text: format!("{name}: {anomaly} {}: {summary}", key.unwrap_or("")),
                         key: key.map(|key| format!("{}/key-{key}", self.workload.keyspace())),
                         steps: finding.steps.clone(),
+                        ..Violation::default()
                     }
                 });
                 violations.collect()

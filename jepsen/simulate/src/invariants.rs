@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use quorate_raft::Group;
-use quorate_types::{Mode, RangeId};
+use quorate_types::RangeId;
 
-use crate::exemptions::Exemption;
 use crate::world::{SharedWorld, World};
 
 /// Number of entries checked before the last entry of a log.
@@ -107,21 +106,14 @@ impl InvariantChecker {
     }
 }
 
-/// Checks the invariants of an eventual store replica. Mixed ranges are skipped: their overlay rows may be
-/// empty, and other rows derive from both the overlay and the log.
+/// Checks the invariants of an eventual store replica, or of the overlay of a mixed range.
 fn check_eventual(world: &World, at: usize, range: RangeId) -> Result<(), String> {
     let Some(process) = world.process(at) else {
         return Ok(());
     };
     let catalog = process.raft.catalog();
-    let mode = catalog.range(range).map(|(it, _)| it.options.mode);
     let is_serving = catalog.serves(range) && process.eventual.has_replica(range);
-    world.exempt(Exemption::MixedOverlay, is_serving && mode == Some(Mode::Mixed));
-    if mode == Some(Mode::Eventual)
-        && is_serving
-        && !world.has_faulty_disk(at)
-        && process.eventual.hash(range).is_ok()
-    {
+    if is_serving && !world.has_faulty_disk(at) && process.eventual.hash(range).is_ok() {
         process.eventual.validate(range)
     } else {
         Ok(())

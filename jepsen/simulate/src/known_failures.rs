@@ -1,7 +1,7 @@
 //! The bugs that the simulator finds and that are not fixed yet. Their violations are counted, but do not fail a
 //! run. The change that fixes a bug removes its entry.
 
-use crate::history::Violation;
+use crate::violation::Violation;
 
 /// A bug that is not fixed yet.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +55,7 @@ mod tests {
     fn only_matching_violations_are_extracted() {
         let list = [KnownFailure { name: "a", issue: "", description: "", text: "revived key" }];
         let mut all =
-            ["lost key 1", "a revived key 2"].map(|it| Violation::other(it.into())).into();
+            ["lost key 1", "a revived key 2"].map(|it| Violation::safety(it.into())).into();
         let known = extract(&list, &mut all);
         assert_eq!((known.len(), known[0].name, all.len()), (1, "a", 1));
         assert_eq!(all[0].text, "lost key 1");

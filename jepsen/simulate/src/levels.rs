@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quorate_client::{Client, ClientOptions, simulate_in_thread};
 use quorate_cluster::transport::FaultRates;
 use quorate_jepsen::Budget;
-use quorate_jepsen::levels::{Call, Health, Period, violations};
+use quorate_jepsen::levels::{Call, Guarantee, Health, Period, violations};
 use quorate_levels::{ClientFaults, HISTORY, Harness, Keyspace, PendingCall, Worker, Workload};
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::chain;
@@ -23,11 +23,11 @@ use crate::client_network::ClientNetwork;
 use crate::exemptions::Exemption;
 use crate::faults::inject;
 use crate::flapping;
-use crate::history::Violation;
 use crate::node::node_id;
 use crate::path_races;
 use crate::plan::one_of;
 use crate::situations::Situation;
+use crate::violation::{Violation, ViolationKind};
 use crate::world::SharedWorld;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -156,9 +156,7 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
     let clocks = SeededRng::new(world.plan.execution_seed ^ 0xc11e);
     let mut run =
         Run { world: world.clone(), cluster, network, workload, workers: Vec::new(), rng, clocks };
-    if let Err(problem) = run.episodes().await {
-        world.report_violation(problem);
-    }
+    world.run_steps(Box::pin(run.episodes())).await;
     world.all().for_each(|at| run.network.close(&address(node_id(at).0)));
     let calls = run.cluster.calls.lock();
     for call in calls.iter().filter(|it| it.failure.is_some() && it.session.is_some()) {
@@ -167,12 +165,16 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
     let found = violations(&calls, &mut Budget::unbounded()).expect("the budget has no limit");
     let found = found.iter().map(|it| {
         let calls: Vec<_> = it.calls.iter().map(ToString::to_string).collect();
-        Violation::other(format!(
-            "{}: {}\n    {}",
-            it.guarantee.name(),
-            it.summary,
-            calls.join("\n    ")
-        ))
+        let were_refused = it.calls.iter().all(|call| call.failure.is_some());
+        let kind = match it.guarantee {
+            Guarantee::Availability | Guarantee::WatchProgress => ViolationKind::Progress,
+            Guarantee::WeakRead | Guarantee::Session if were_refused => ViolationKind::Progress,
+            _ => ViolationKind::Safety,
+        };
+        Violation::new(
+            kind,
+            format!("{}: {}\n    {}", it.guarantee.name(), it.summary, calls.join("\n    ")),
+        )
     });
     (calls.iter().filter(|it| it.failure.is_none()).count() as u64, found.collect())
 }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_cluster::catalog::RangeView;
 use quorate_cluster::transport::FaultRates;
 use quorate_jepsen::liveness::{ClusterState, Obligation, Service};
 use quorate_proto::v1::{self, Copies, pipeline_request::Request};
@@ -14,9 +15,12 @@ use quorate_types::{Mode, Reason};
 use tokio::time::{Instant, sleep};
 
 use crate::exemptions::Exemption;
-use crate::node::{Process, node_index};
+use crate::node::Process;
+use crate::obligations::{is_changing, placements};
 use crate::request::{Failure, Level, PROBE_KEY, encode_key, get_request, put_request};
 use crate::situations::Situation;
+use crate::violation::Violation;
+use crate::violation::ViolationKind::{self, Diagnosis, Progress, Safety};
 use crate::workload::Workload;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
@@ -26,6 +30,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts that a required request gets while messages are lost or delayed, or under backpressure. At 5 %
 /// loss, about half of the requests that cross four relays fail.
 const DEGRADED_ATTEMPTS: usize = 20;
+/// Ranges that keep changing for this many grace periods are probed anyway.
+const CHANGE_ROUNDS_MAX: usize = 4;
 /// A longer delay exceeds the election timeout, so it is removed before the check.
 const DELAY_MAX: Duration = Duration::from_millis(100);
 
@@ -57,6 +63,7 @@ struct Probe {
     operation: Operation,
     level: Level,
     obligation: Obligation,
+    is_changing: bool,
 }
 
 /// The levels to probe in a keyspace, with their requirements.
@@ -100,6 +107,7 @@ impl World {
         self.end_unmodelled_faults();
         // After a conflict, a new leader needs a round trip per message to repair its follower's log.
         let grace_period = self.scaled(GRACE_PERIOD) * if self.has_tiny_appends() { 2 } else { 1 };
+        self.await_changes(grace_period).await;
         loop {
             let stable_for = self.truth.lock().stable_for();
             if stable_for >= grace_period {
@@ -124,7 +132,8 @@ impl World {
             .nth(self.plan.execution_seed as usize % self.plan.workloads.len().max(1));
         let keyspaces = chosen.map(|it| it.keyspace()).into_iter().chain([DEFAULT_KEYSPACE]);
         let probes: Vec<Probe> = keyspaces.flat_map(|it| self.probes(&state, it)).collect();
-        let mut problems = self.readiness_problems(&state);
+        let readiness = self.readiness_problems(&state).into_iter();
+        let mut problems = Vec::from_iter(readiness.map(|it| (Diagnosis, it)));
 
         let results = join_all(probes.iter().map(|probe| self.run_probe(*probe))).await;
         problems.extend(results.into_iter().filter_map(Result::err));
@@ -133,9 +142,31 @@ impl World {
             return self.trace.line(|| "liveness check discarded: the cluster changed".to_owned());
         }
         self.record_probed(&state, &probes);
-        if let Some(first) = problems.first() {
-            problems.iter().for_each(|problem| self.trace.line(|| problem.clone()));
-            self.report_violation(format!("liveness: {first}; {}", describe(&state)));
+        problems.iter().for_each(|(_, problem)| self.trace.line(|| problem.clone()));
+        for kind in ViolationKind::ALL {
+            let Some((_, first)) = problems.iter().find(|it| it.0 == kind) else { continue };
+            let text = format!("liveness: {first}; {}", describe(&state));
+            match kind {
+                Progress => self.report_delay(text),
+                Safety | Diagnosis => self.report(Violation::new(kind, text)),
+            }
+        }
+    }
+
+    /// Waits until all moves, splits and merges have finished, or have changed no catalog for `grace_period`.
+    async fn await_changes(&self, grace_period: Duration) {
+        let has_change = |process: Process| {
+            let catalog = process.raft.catalog();
+            catalog.keyspaces().iter().flat_map(|it| it.all_ranges()).any(is_changing)
+        };
+        for _ in 0..CHANGE_ROUNDS_MAX {
+            let epochs = self.catalog_epochs();
+            if self.processes().any(has_change) {
+                sleep(grace_period).await;
+            }
+            if self.catalog_epochs() == epochs {
+                break;
+            }
         }
     }
 
@@ -199,29 +230,33 @@ impl World {
         nodes.filter_map(|at| Some((at, self.process(at)?))).collect()
     }
 
-    /// The probes of a keyspace. There are none while the range is moving, splitting or merging, or while
-    /// nodes disagree about its replicas.
+    /// The probes of a keyspace. While its range is moving, splitting or merging, or nodes disagree about it, a node must
+    /// serve what it must serve in each of the possible placements.
     fn probes(&self, state: &ClusterState, keyspace: &'static str) -> Vec<Probe> {
-        let (mut probes, mut agreed) = (Vec::new(), None);
-        for (node, process) in self.running(state) {
-            let catalog = process.raft.catalog();
-            let Some(view) = catalog.keyspace(keyspace) else {
-                return Vec::new();
-            };
-            let (range, _) = view.route(&encode_key(PROBE_KEY));
-            let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
-            let placement = (range.id, replicas.clone());
-            let is_changing = *agreed.get_or_insert(placement.clone()) != placement
-                || range.lineage.is_changing()
-                || !range.has_no_pending_move();
-            if self.exempt(Exemption::ChangingRange, is_changing) {
-                return Vec::new();
-            }
+        let (running, key, mut probes) = (self.running(state), encode_key(PROBE_KEY), Vec::new());
+        let catalogs = Vec::from_iter(running.iter().map(|(_, process)| process.raft.catalog()));
+        let views = catalogs.iter().map(|catalog| catalog.keyspace(keyspace));
+        let Some(views) = views.collect::<Option<Vec<_>>>() else { return probes };
+        let ranges = Vec::from_iter(views.iter().map(|view| view.route(&key).0));
+        let placements = Vec::from_iter(ranges.iter().copied().flat_map(placements));
+        let is_changing = ranges.iter().any(|it| {
+            is_changing(it) || (it.id, &it.replicas) != (ranges[0].id, &ranges[0].replicas)
+        });
+        for ((node, process), view) in running.into_iter().zip(views) {
+            let (range, _) = view.route(&key);
             let is_idle = process.raft.group(range.id).is_some_and(|it| it.is_quiesced());
             self.reach_if(is_idle, Situation::IdleRangeProbed);
             let has_others = self.exempt(Exemption::SeveralRanges, view.ranges.len() > 1);
-            for (level, service) in levels(view.options.mode, replicas.len()) {
-                let obligation = self.obligation(state, node, range, service);
+            let levels_of = |range: &RangeView| levels(view.options.mode, range.replicas.len());
+            for (at, (level, service)) in levels_of(range).into_iter().enumerate() {
+                let must_serve = |it: &RangeView| {
+                    self.obligation(state, node, it, levels_of(it)[at].1) == Obligation::Serve
+                };
+                let obligation = match is_changing {
+                    false => self.obligation(state, node, range, service),
+                    true if placements.iter().all(must_serve) => Obligation::Serve,
+                    true => Obligation::Optional,
+                };
                 // A transaction that waits for another range holds back the closed timestamp.
                 let may_wait = service == Service::BoundedRead && has_others;
                 if obligation != Obligation::Optional && !may_wait {
@@ -235,6 +270,7 @@ impl World {
                         operation,
                         level,
                         obligation,
+                        is_changing,
                     }));
                 }
             }
@@ -242,7 +278,7 @@ impl World {
         probes
     }
 
-    async fn run_probe(&self, probe: Probe) -> Result<(), String> {
+    async fn run_probe(&self, probe: Probe) -> Result<(), (ViolationKind, String)> {
         let Probe { node, keyspace, level, .. } = probe;
         let must_serve = probe.obligation == Obligation::Serve;
         let is_degraded = self.truth.lock().is_degraded();
@@ -275,12 +311,17 @@ impl World {
             }
         }
         match (result, must_serve) {
-            (Err(error), true) => return Err(format!("refused {subject}: {}", error.message)),
-            (Ok(_), false) => return Err(format!("served {subject}, which is impossible")),
+            (Err(error), true) => {
+                return Err((Progress, format!("refused {subject}: {}", error.message)));
+            }
+            (Ok(_), false) => {
+                return Err((Safety, format!("served {subject}, which is impossible")));
+            }
             (Ok(_), true) | (Err(_), false) => {}
         }
         if self
             .exempt(Exemption::UncertainPrediction, is_degraded || self.has_unreported_stall(node))
+            || self.exempt(Exemption::ChangingRange, probe.is_changing)
         {
             return Ok(());
         }
@@ -288,9 +329,9 @@ impl World {
         let is_wrong = |it: &v1::LevelOutlook| it.servable != must_serve;
         match predicted.filter(is_wrong).and(self.predict(probe, operation)).filter(is_wrong) {
             Some(wrong) if must_serve => {
-                Err(format!("explain rules out {subject}: {}", wrong.problem))
+                Err((Diagnosis, format!("explain rules out {subject}: {}", wrong.problem)))
             }
-            Some(_) => Err(format!("explain promises {subject}")),
+            Some(_) => Err((Diagnosis, format!("explain promises {subject}"))),
             None => Ok(()),
         }
     }
@@ -335,8 +376,7 @@ impl World {
                 catalog.keyspaces().iter().filter(|it| it.options.mode != Mode::Eventual);
             let ranges: Vec<_> = with_log.flat_map(|it| &it.ranges).collect();
             let is_current = self.catalog_epochs().iter().all(|it| *it == catalog.epoch());
-            let is_settled =
-                ranges.iter().all(|it| !it.lineage.is_changing() && it.has_no_pending_move());
+            let is_settled = !ranges.iter().copied().any(is_changing);
             if ranges.is_empty()
                 || state.stalled.contains(&node)
                 || self.exempt(Exemption::ChangingRange, !is_current || !is_settled)
@@ -371,6 +411,7 @@ impl World {
             return;
         }
         for probe in probes {
+            self.reach_if(probe.is_changing, Situation::ChangingRangeProbed);
             self.reach_if(probe.obligation == Obligation::Serve, Situation::ServedDuringFault);
             self.reach_if(probe.obligation == Obligation::Refuse, Situation::RefusedDuringFault);
         }

@@ -2,9 +2,26 @@
 
 use quorate_cluster::catalog::RangeView;
 use quorate_jepsen::liveness::{ClusterState, Obligation, Service};
+use quorate_types::NodeId;
 
 use crate::node::node_index;
 use crate::world::World;
+
+/// Whether a range is moving, splitting or merging.
+pub(crate) fn is_changing(range: &RangeView) -> bool {
+    range.lineage.is_changing() || !range.has_no_pending_move()
+}
+
+/// The range as it is, and as it will be after its current move.
+pub(crate) fn placements(range: &RangeView) -> Vec<RangeView> {
+    let moved = range.moves.current.as_ref().map(|current| {
+        let mut moved = range.clone();
+        moved.replicas.retain(|it| it.0 != current.from && it.0 != current.to);
+        moved.replicas.extend((current.to != 0).then_some(NodeId(current.to)));
+        moved
+    });
+    moved.into_iter().chain([range.clone()]).collect()
+}
 
 impl World {
     /// What `node` must do with a request for `range`.

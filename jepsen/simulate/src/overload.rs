@@ -92,7 +92,7 @@ pub(crate) async fn stall_under_load(world: &SharedWorld) {
     });
     let failed = join_all(puts).await.into_iter().filter(|is_fine| !is_fine).count();
     if failed > 0 {
-        world.report_violation(format!(
+        world.report_delay(format!(
             "liveness: {failed} puts failed {RECOVERY_TIME:?} after a stall of {stall:?}, at half of the capacity"
         ));
     }

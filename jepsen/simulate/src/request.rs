@@ -280,7 +280,7 @@ impl World {
         let served =
             tokio::time::timeout(timeout + OVERRUN_MAX, process.serve(request, timeout)).await;
         let served = served.map_err(|_| {
-            self.report_violation(format!(
+            self.report_stall(format!(
                 "liveness: overdue response from node {}, {OVERRUN_MAX:?} after the deadline",
                 node + 1
             ));

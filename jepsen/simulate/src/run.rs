@@ -13,7 +13,6 @@ use crate::client_network::ClientNetwork;
 use crate::exemptions::{Exemption, ExemptionCounts};
 use crate::faults::inject;
 use crate::final_checks::{await_recovery, rolling_restart};
-use crate::history::Violation;
 use crate::idle_faults::interrupt_idle_cluster;
 use crate::invariants::InvariantChecker;
 use crate::known_failures::{self, KNOWN_FAILURES, KnownViolation};
@@ -22,6 +21,7 @@ use crate::plan::{Family, Plan};
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
+use crate::violation::Violation;
 use crate::workload::Workers;
 use crate::world::{SharedWorld, World};
 
@@ -59,8 +59,10 @@ pub struct RunStats {
 pub struct Outcome {
     /// Descriptions of the violations. Empty if the run passed.
     pub problems: Vec<String>,
-    /// The same violations, with details.
+    /// The same violations, with details. Those of safety come first.
     pub violations: Vec<Violation>,
+    /// The violations that do not fail the run. They are not among the problems.
+    pub tolerated: Vec<Violation>,
     /// The violations that known failures explain. They are not among the problems.
     pub known: Vec<KnownViolation>,
     /// The checks that the run skipped or weakened.
@@ -71,6 +73,18 @@ pub struct Outcome {
     pub hash: u64,
     /// The run's statistics.
     pub stats: RunStats,
+}
+
+impl Outcome {
+    /// Adds a violation after the others of its kind.
+    pub fn add(&mut self, violation: Violation) {
+        if violation.is_tolerated {
+            return self.tolerated.push(violation);
+        }
+        let at = self.violations.partition_point(|it| it.kind <= violation.kind);
+        self.problems.insert(at, violation.text.clone());
+        self.violations.insert(at, violation);
+    }
 }
 
 /// A handle for inspecting a run from another thread while it executes, since a hung run never returns.
@@ -111,13 +125,17 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
                 let exemptions = [(Exemption::CorruptNode, 1)].into();
                 return Outcome { exemptions, ..aborted_outcome(&handle.trace, Vec::new()) };
             }
-            aborted_outcome(&handle.trace, vec![Violation::other("the process aborted".to_owned())])
+            aborted_outcome(
+                &handle.trace,
+                vec![Violation::safety("the process aborted".to_owned())],
+            )
         });
     if plan.accepts_known_failures {
         outcome.known = known_failures::extract(KNOWN_FAILURES, &mut outcome.violations);
     }
-    let texts = outcome.violations.iter().map(|violations| violations.text.clone());
-    outcome.problems = texts.collect();
+    for violation in std::mem::take(&mut outcome.violations) {
+        outcome.add(violation);
+    }
     outcome
 }
 
@@ -137,13 +155,13 @@ fn run_on_this_thread(plan: &Plan, handle: &RunHandle) -> Outcome {
     let run_to_end = || runtime.block_on(execute(plan.clone(), trace.clone()));
     let mut outcome = catch_unwind(AssertUnwindSafe(run_to_end)).unwrap_or_else(|_| {
         let message = "the run itself panicked".to_owned();
-        aborted_outcome(&trace, vec![Violation::other(message)])
+        aborted_outcome(&trace, vec![Violation::safety(message)])
     });
     outcome.stats.situations.record_probes();
     seed_thread(None);
     simulate_in_thread(None);
     plant_in_thread(Bugs::default());
-    outcome.violations.extend(take_panics().into_iter().map(Violation::other));
+    outcome.violations.extend(take_panics().into_iter().map(Violation::safety));
     outcome
 }
 
@@ -152,18 +170,13 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     let world = match World::start(plan, trace.clone()).await {
         Ok(world) => world,
         Err(problem) => {
-            return aborted_outcome(&trace, vec![Violation::other(problem)]);
+            return aborted_outcome(&trace, vec![Violation::progress(problem)]);
         }
     };
     let log = world.causes.log.collect();
     // More of a run then survives the removal of a fault.
     world.network.separate_streams();
-    let timeout = world.plan.time + world.scaled(EXTRA_TIME_MAX);
-    let checked = tokio::time::timeout(timeout, run_and_check(&world)).await;
-    let (calls, mut violations) = checked.unwrap_or_else(|_| {
-        let problem = format!("the run hung: not finished after {timeout:?}");
-        (0, vec![Violation::other(problem)])
-    });
+    let (calls, mut violations) = run_and_check(&world).await;
     drop(log);
     trace.mix_numbers(&world.disks_digest());
     let [moves, splits, merges] = world.change_counts();
@@ -182,10 +195,10 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         messages: trace.messages(),
         calls,
     };
-    violations.extend(world.violations().into_iter().map(Violation::other));
+    violations.extend(world.violations.lock().clone());
     let exemptions = world.exemptions.lock().clone();
     world.stop_all();
-    violations.extend(leaked_tasks(world).await.map(Violation::other));
+    violations.extend(leaked_tasks(world).await.map(Violation::safety));
     Outcome {
         inconclusive,
         violations,
@@ -193,6 +206,19 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         hash: trace.hash(),
         stats,
         ..Outcome::default()
+    }
+}
+
+impl World {
+    /// Runs the steps of a scenario. If one fails or hangs, that is a violation of progress, and the caller still checks
+    /// the history. The steps report violations of safety themselves.
+    pub(crate) async fn run_steps(&self, steps: impl Future<Output = Result<(), String>>) {
+        let timeout = self.plan.time + self.scaled(EXTRA_TIME_MAX);
+        match tokio::time::timeout(timeout, steps).await {
+            Ok(Ok(())) => {}
+            Ok(Err(problem)) => self.report_stall(problem),
+            Err(_) => self.report_stall(format!("the run hung: not finished after {timeout:?}")),
+        }
     }
 }
 
@@ -214,10 +240,15 @@ async fn run_and_check(world: &SharedWorld) -> (u64, Vec<Violation>) {
     let environment = ClientNetwork::new(world.plan.execution_seed, world.clock(0));
     simulate_in_thread(Some(Arc::new(environment)));
     let mut workers = Vec::new();
-    for work in &world.plan.workloads {
-        workers.push(Workers::prepare(world, *work).await);
-    }
-    run_phases(world, &mut workers).await;
+    let phases = async {
+        for work in &world.plan.workloads {
+            workers.push(Workers::prepare(world, *work).await);
+        }
+        run_phases(world, &mut workers).await;
+        Ok(())
+    };
+    world.run_steps(Box::pin(phases)).await;
+    workers.iter().for_each(Workers::signal_stop);
     let violations = workers.iter().flat_map(Workers::check_history);
     (workers.iter().map(Workers::ok).sum(), violations.collect())
 }
@@ -254,7 +285,7 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
         tokio::time::sleep_until(time).await;
     }
     if let Err(problem) = world.finish_replication_changes().await {
-        world.report_violation(problem);
+        world.report_stall(problem);
     }
     await_recovery(world).await;
     // It cannot finish without a node that stays down.
@@ -273,19 +304,22 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     for clients in workers {
         clients.finish().await;
     }
-    if !world.has_new_violation() {
+    if !world.is_unsafe() {
         world.check_ledger().await;
     }
     if world.can_take_more_faults()
         && let Err(problem) = world.check_corrected_clocks().await
     {
-        world.report_violation(format!("corrected clocks: {problem}"));
+        world.report_stall(format!("corrected clocks: {problem}"));
     }
     if plan.settings.restarts_nodes
         && world.can_take_more_faults()
         && let Err(problem) = rolling_restart(world).await
     {
-        world.report_violation(format!("rolling restart: {problem}"));
+        world.report_delay(format!("rolling restart: {problem}"));
+    }
+    if plan.settings.sends_sudden_requests && world.can_take_more_faults() {
+        world.send_sudden_requests().await;
     }
 }
 

@@ -73,6 +73,10 @@ pub struct Settings {
     pub interrupts_idle_cluster: bool,
     /// Whether requests finally cost CPU time, and all CPUs stall under load.
     pub overloads: bool,
+    /// Whether the workloads start before all nodes know their keyspaces, and before those have leaders.
+    pub starts_early: bool,
+    /// Whether the run ends with requests just after a node's pause, and just after a keyspace's creation.
+    pub sends_sudden_requests: bool,
     /// Whether the host of a killed process refuses connections. Otherwise it is silent, as behind a firewall.
     pub refuses_connections: bool,
     /// Whether every new process receives duplicates of its predecessor's messages.
@@ -87,7 +91,7 @@ pub struct Settings {
     pub flaps: bool,
     /// Whether eventual requests take the Dynamo path on healthy ranges too.
     pub forces_fallback: bool,
-    /// The bandwidth of each connection between nodes. 0 is unlimited.
+    /// The bandwidth of each link between nodes, which its connections share. 0 is unlimited.
     pub link_bytes_per_second: u64,
     /// The log entries and snapshots that may be in flight to one peer.
     pub peer_budget_bytes: usize,
@@ -186,6 +190,8 @@ pub const SETTINGS: &[Setting] = &[
     setting!("rolling-restart", flag restarts_nodes, UNSCRIPTED, |it| it.percent_in(&[All], 15)),
     setting!("idle-fault", flag interrupts_idle_cluster, UNSCRIPTED, |it| it.percent_in(&[All, Topology, Regions], 25)),
     setting!("overload", flag overloads, UNSCRIPTED, |it| it.percent_in(&[All], 5)),
+    setting!("early-start", flag starts_early, UNSCRIPTED, |it| it.percent(25)),
+    setting!("sudden-requests", flag sends_sudden_requests, UNSCRIPTED, |it| it.percent(20)),
     setting!("refused-connections", flag refuses_connections, ANY, |it| it.percent(70) * u64::from(it.family != Calm)),
     setting!("redelivery", flag redelivers_after_restart, |it| it != Levels, |it| it.percent_in(&[All], 30)),
     setting!("late-attempts", flag holds_attempts, WITH_CLIENTS, |it| it.write_fault(25)),

@@ -29,6 +29,8 @@ situations! {
     StoppedNodeProbed => "liveness checked with a stopped or frozen node",
     BadLinksProbed => "liveness checked with loss or delay",
     IdleRangeProbed => "liveness checked on a quiesced range",
+    ChangingRangeProbed => "liveness checked on a range whose change has stalled",
+    SuddenRequestsSent => "requests sent to a resumed node and a new keyspace",
     IdleClusterInterrupted => "operation interrupted in an idle cluster",
     OldCopyCutOff => "restored snapshot served while cut off",
     RemovedNodeReturned => "removed node returned",

@@ -10,10 +10,10 @@ use quorate_cluster::transport::DeliveryEvent;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 
-use crate::history::Violation;
 use crate::message::Names;
 use crate::run::FINAL_CLIENTS;
 use crate::trace::{CallLine, Line, MessageEvent, TraceEvent, format_timestamp};
+use crate::violation::Violation;
 
 /// Maximum length of a summary, in lines.
 const LINES_MAX: usize = 60;

@@ -10,8 +10,8 @@ use quorate_proto::internal::{Envelope, envelope::Body};
 use quorate_types::NodeId;
 use tokio::time::Instant;
 
-use crate::history::Violation;
 use crate::message::Names;
+use crate::violation::Violation;
 
 /// Maximum number of lines kept. Older lines are dropped.
 const LINES_MAX: usize = 200_000;

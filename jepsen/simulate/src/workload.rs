@@ -126,7 +126,7 @@ impl Workers {
         if let Some(workload) = &shared.workload
             && let Err(error) = workload.prepare(&harness.connect(&harness.nodes())).await
         {
-            harness.report_violation(format!("failed to prepare the workload: {error}"));
+            harness.report_stall(format!("failed to prepare the workload: {error}"));
         }
         let tasks = Vec::new();
         Workers { shared, tasks }

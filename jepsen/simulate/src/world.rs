@@ -29,7 +29,6 @@ use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
 use crate::exemptions::{Exemption, ExemptionCounts};
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
-use crate::known_failures::{self, KNOWN_FAILURES};
 use crate::milestones::Milestones;
 use crate::node::{NodeOptions, NodeSettings, node_id, node_index};
 use crate::plan::Plan;
@@ -37,6 +36,7 @@ use crate::receipts::Ledger;
 use crate::settings::Settings;
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
+use crate::violation::Violation;
 use crate::world::causes::Causes;
 
 /// The keyspace that every cluster has. No workload uses it, so its range is idle.
@@ -90,7 +90,7 @@ pub(crate) struct World {
     /// The active partitions: each one's number and the links that it blocks.
     partitions: Mutex<Vec<(u64, Links)>>,
     faults: AtomicU64,
-    violations: Mutex<Vec<String>>,
+    pub(crate) violations: Mutex<Vec<Violation>>,
     /// The cluster has been healed. From then on, nodes with corrupt disks stay down.
     healed: AtomicBool,
     /// The node that is not an initial member may start.
@@ -156,7 +156,8 @@ impl Deref for World {
 }
 
 impl World {
-    /// Starts all nodes, creates the keyspaces, and waits until they are known everywhere and have leaders.
+    /// Starts all nodes, creates the keyspaces, and waits until they are known everywhere and have leaders. With
+    /// `early-start`, it waits only for the first node.
     pub(crate) async fn start(plan: Plan, trace: Trace) -> Result<SharedWorld, String> {
         seed_thread(Some(plan.execution_seed));
         plant_in_thread(effective_bugs(plan.planted));
@@ -227,7 +228,17 @@ impl World {
     }
 
     async fn create_keyspaces(&self) -> Result<(), String> {
-        self.await_keyspace(DEFAULT_KEYSPACE).await?;
+        let Settings { starts_early, has_regions, .. } = self.plan.settings;
+        // Placement in regions needs all nodes.
+        if starts_early && !has_regions {
+            let is_ready = || {
+                self.process(0)
+                    .is_some_and(|it| it.raft.catalog().keyspace(DEFAULT_KEYSPACE).is_some())
+            };
+            self.eventually("the first node has a catalog", READY_TIMEOUT, is_ready).await?;
+        } else {
+            self.await_keyspace(DEFAULT_KEYSPACE).await?;
+        }
         for work in &self.plan.workloads {
             let name = work.keyspace();
             if self.process(0).is_some_and(|it| it.raft.catalog().keyspace(name).is_some()) {
@@ -236,7 +247,10 @@ impl World {
             let geography = self.geography(*work);
             let request =
                 v1::CreateKeyspaceRequest { geography, ..work.create_request(&self.plan) };
-            self.create_keyspace(request).await?;
+            self.request_keyspace(request).await?;
+            if !starts_early {
+                self.await_keyspace(name).await?;
+            }
         }
         let has_leader = |(range, primaries): (RangeId, Vec<usize>)| {
             self.leader_among(range, &primaries).is_some()
@@ -249,7 +263,7 @@ impl World {
             names.keyspaces = found.map(|(id, name)| (id.0, name.to_owned())).collect();
         });
         self.eventually("all ranges have leaders", READY_TIMEOUT, || {
-            self.ranges().into_iter().all(has_leader)
+            starts_early || self.ranges().into_iter().all(has_leader)
         })
         .await
     }
@@ -300,14 +314,6 @@ impl World {
         wait_until(description, self.scaled(timeout), condition).await
     }
 
-    pub(crate) fn report_violation(&self, description: String) {
-        let is_accepted = self.plan.accepts_known_failures
-            && known_failures::find(KNOWN_FAILURES, &description).is_some();
-        self.trace
-            .line(|| format!("{}: {description}", if is_accepted { "KNOWN" } else { "WRONG" }));
-        self.violations.lock().push(description);
-    }
-
     pub(crate) fn report_inconclusive(&self, reason: String) {
         self.inconclusive.lock().push(reason);
     }
@@ -320,15 +326,6 @@ impl World {
         if is_reached {
             self.reach(situation);
         }
-    }
-
-    pub(crate) fn violations(&self) -> Vec<String> {
-        self.violations.lock().clone()
-    }
-
-    /// Whether there is a violation that no known failure explains. Later checks would only repeat it.
-    pub(crate) fn has_new_violation(&self) -> bool {
-        self.violations.lock().iter().any(|it| known_failures::find(KNOWN_FAILURES, it).is_none())
     }
 
     pub(crate) fn count_fault(&self) {

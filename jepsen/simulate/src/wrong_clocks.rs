@@ -58,7 +58,7 @@ impl World {
         self.plan.faults.iter().filter(is_ahead).count() > 1
     }
 
-    /// Checks a healed cluster whose clocks were out of bounds.
+    /// Checks a healed cluster whose clocks were out of bounds. The error is a violation of progress.
     pub(crate) async fn check_corrected_clocks(&self) -> Result<(), String> {
         if self.truth.lock().are_clocks_in_bounds() {
             return Ok(());
@@ -66,7 +66,9 @@ impl World {
         let processes = self.healthy_nodes().filter_map(|at| self.process(at));
         let lead = processes.map(|it| it.raft.expiry_clock().lead).max().unwrap_or_default();
         if lead > SMALL_LEAD_MAX && !self.may_follow_wrong_clocks() {
-            return Err(format!("one wrong clock moved revisions ahead by {lead:?}"));
+            self.report_violation(format!(
+                "corrected clocks: one wrong clock moved revisions ahead by {lead:?}"
+            ));
         }
         let workloads = self.plan.workloads.iter();
         let with_log = workloads.filter(|it| it.mode() != "eventual" && **it != Workload::Etcd);
@@ -100,12 +102,13 @@ impl World {
             }
             sleep(POLL_INTERVAL).await;
         }
-        match started.elapsed() {
-            lived if lived + POLL_INTERVAL < TTL => {
-                Err(format!("a TTL of {TTL:?} expired after {lived:?}"))
-            }
-            _ => Ok(()),
+        let lived = started.elapsed();
+        if lived + POLL_INTERVAL < TTL {
+            self.report_violation(format!(
+                "corrected clocks: a TTL of {TTL:?} expired after {lived:?}"
+            ));
         }
+        Ok(())
     }
 
     async fn serve_with_retries(&self, request: Request) -> Result<Response, String> {

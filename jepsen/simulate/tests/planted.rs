@@ -17,7 +17,7 @@ const RUNS_MAX: u64 = 100;
 /// Searches skip longer runs, which cost several short ones each.
 const TIME_MAX: Duration = Duration::from_secs(8);
 /// A search has none of these final phases unless it enables one.
-const QUICK_END: &str = "liveness=0 rolling-restart=0 idle-fault=0 overload=0";
+const QUICK_END: &str = "liveness=0 rolling-restart=0 idle-fault=0 overload=0 sudden-requests=0";
 const HOUR_MS: i64 = 3_600_000;
 
 /// Parses words that name a scenario or a workload, or that set `nodes`, `clients`, `seconds` or a setting.
@@ -39,7 +39,8 @@ fn options(words: &str, planted: Bugs) -> Options {
 }
 
 fn problems_of(plan: &Plan) -> Vec<String> {
-    run(plan, &RunHandle::new(false)).problems
+    let outcome = run(plan, &RunHandle::new(false));
+    outcome.violations.into_iter().chain(outcome.tolerated).map(|it| it.text).collect()
 }
 
 /// Runs the plans that `filters` accept until a problem contains `symptom`. An empty symptom is for a bug that no
@@ -137,6 +138,7 @@ searches! {
     delete_always_counts: DeleteAlwaysCounts in "siblings" => "",
     estimate_ignores_losses: EstimateIgnoresLosses in "network siblings" => "estimate of",
     no_check_quorum: NoCheckQuorum in "network registers liveness=1" if deafens_a_node => "",
+    pause_as_partition: PauseAsPartition in "calm registers seconds=1 sudden-requests=1" => "after a pause",
     ignore_stalled_disk: IgnoreStalledDisk in "disks mixed liveness=1" if |it| lasting(it).any(|it| matches!(it.fault, Fault::StallDisk(_))) => "",
     admit_everything: AdmitEverything in "calm registers seconds=1 overload=1" => "after a stall",
     serve_late_writes: ServeLateWrites in "calm registers seconds=1 overload=1" => "after a stall",

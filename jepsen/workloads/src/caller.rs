@@ -35,6 +35,10 @@ pub trait Harness: Send + Sync {
     fn end(&self, event: &Event<'_>, outcome: CallOutcome, problem: Option<&str>);
     /// Reports a violation that the history cannot show.
     fn report_violation(&self, violation: String);
+    /// Reports that a recovered cluster has not done something in time.
+    fn report_stall(&self, violation: String) {
+        self.report_violation(violation);
+    }
 }
 
 /// The invocation or completion of a call.

@@ -267,7 +267,7 @@ impl Workload for Index {
             if Instant::now() >= deadline {
                 let violation =
                     format!("node {} served no query", caller.selected.unwrap_or_default());
-                return caller.harness.report_violation(violation);
+                return caller.harness.report_stall(violation);
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -323,7 +323,7 @@ impl Watch {
         if !is_complete || watcher.positions.is_empty() {
             let (number, complete) = (watcher.number, watcher.complete);
             let violation = format!("watcher {number} is stuck at revision {complete}");
-            caller.harness.report_violation(violation);
+            caller.harness.report_stall(violation);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `quorate simulate`: runs seeds, shows progress and reports failures.
 //!
-//! The simulation itself is in `quorate-simulate`. Submodules define the arguments and shrink failing runs.
+//! The simulation itself is in `quorate-simulate`. Submodules define the arguments, count failures and shrink failing runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use quorate_cluster::environment::{Randomness, SystemRandomness};
 use quorate_simulate::{
-    Exemption, ExemptionCounts, FailureClass, Outcome, Plan, RunHandle, RunStats,
+    Exemption, ExemptionCounts, FailureClass, Outcome, Plan, RunHandle, RunStats, Violation,
 };
 use serde_json::json;
 
@@ -22,10 +22,12 @@ use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 
 mod arguments;
+mod rates;
 mod shrink;
 
 pub(in crate::cli) use arguments::SimulateArgs;
 use arguments::TraceFilter;
+use rates::Rates;
 
 /// A seed that sends no message for this long in real time is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(180);
@@ -96,7 +98,7 @@ fn run_worker(shared: &Shared, results: &mpsc::Sender<Option<SeedResult>>) {
             let again = run();
             if again.hash != outcome.hash {
                 let problem = "a second run of the same seed diverged";
-                outcome.problems.push(problem.to_owned());
+                outcome.add(Violation::safety(problem.to_owned()));
             }
         }
         // A seed that was reported as hung is no longer awaited.
@@ -113,9 +115,9 @@ fn take_hung_seed(shared: &Shared) -> Option<SeedResult> {
     let is_hung = |it: &mut RunningSeed| it.stalled_for() > shared.hang_timeout;
     let seed = running.iter_mut().find_map(|(seed, it)| is_hung(it).then_some(*seed))?;
     let run = running.remove(&seed)?.handle;
-    let mut problems = vec![format!("hung: no progress for {:?}", shared.hang_timeout)];
-    problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
-    let outcome = Outcome { problems, hash: run.trace.hash(), ..Outcome::default() };
+    let mut outcome = Outcome { hash: run.trace.hash(), ..Outcome::default() };
+    outcome.add(Violation::progress(format!("hung: no progress for {:?}", shared.hang_timeout)));
+    outcome.problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
     Some(SeedResult { seed, outcome })
 }
 
@@ -127,6 +129,7 @@ struct Totals {
     failed: Vec<SeedResult>,
     /// The seeds without a violation that lack the evidence to pass, each with its first reason.
     inconclusive: BTreeMap<u64, String>,
+    rates: Rates,
     exemptions: ExemptionCounts,
     /// The seeds that reached each known failure.
     known: BTreeMap<&'static str, BTreeSet<u64>>,
@@ -136,6 +139,7 @@ impl Totals {
     fn add(&mut self, result: SeedResult) {
         let spent = result.outcome.stats;
         self.seeds += 1;
+        self.rates.add(result.seed, &result.outcome);
         self.spent.simulated += spent.simulated;
         self.spent.faults += spent.faults;
         self.spent.moves += spent.moves;
@@ -230,6 +234,9 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     for (seed, reason) in &totals.inconclusive {
         output.notice(&format!("seed {seed} is inconclusive: {reason}"));
     }
+    for (seed, violation) in totals.rates.tolerated() {
+        output.notice(&format!("seed {seed} has a tolerated failure of {violation}"));
+    }
     for (name, seeds) in &totals.known {
         let (count, first) = (seeds.len(), seeds.first().unwrap_or(&0));
         output.notice(&format!("known failure {name}: {count} seeds, first {first}"));
@@ -242,6 +249,7 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             "passed": totals.passed(),
             "failed": failed,
             "failures_per_thousand": totals.failures_per_thousand(),
+            "rates": totals.rates.to_json(),
             "inconclusive": totals.inconclusive.keys().collect::<Vec<_>>(),
             "known_failures": totals.known,
             "situations": totals.spent.situations.counts().collect::<BTreeMap<_, _>>(),
@@ -290,6 +298,7 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             output
                 .line(format!("seeds {first}..{end}: {counts}; {rate:.1} failures per thousand"))?;
         }
+        output.line(totals.rates.to_string())?;
     }
     output.flush()?;
     if failed.is_empty() && totals.is_conclusive() {
@@ -394,11 +403,10 @@ fn trace(args: &SimulateArgs, which: TraceFilter, mut output: Output) -> Result<
     let plan = args.plan(args.seeds().start);
     let outcome = quorate_simulate::run(&plan, &running);
     let passed = outcome.problems.is_empty();
-    let problems = outcome.problems.iter();
     let lines = match which {
         TraceFilter::Telling => running.summary(&outcome.violations),
         TraceFilter::All => {
-            let problems = problems.map(|problem| format!("WRONG: {problem}"));
+            let problems = outcome.violations.iter().map(|it| format!("WRONG: {it}"));
             running.lines().into_iter().chain(problems).collect()
         }
     };

@@ -1,5 +1,6 @@
 //! The workload of the scenario `accidents`: writes of new keys at all levels, each of which must be found at the end.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,6 +13,7 @@ use crate::node::{Process, node_index};
 use crate::plan::one_of;
 use crate::request::{Level, get_request, put_request};
 use crate::situations::Situation;
+use crate::violation::{Violation, ViolationKind};
 use crate::world::{DEFAULT_KEYSPACE, World};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -119,26 +121,32 @@ impl<'a> Load<'a> {
         result
     }
 
-    /// Waits until `process` reads all acknowledged writes, and returns their number.
-    pub(super) async fn check(&self, mut process: Process) -> Result<u64, String> {
+    /// Waits until `process` reads all acknowledged writes, and returns their number. Reports the first that it does not.
+    pub(super) async fn check(&self, mut process: Process) -> u64 {
         let (writes, deadline) = (self.acknowledged.lock().clone(), Instant::now() + CHECK_TIMEOUT);
+        let mut reported = BTreeSet::new();
         for Write { keyspace, key, level, node } in writes.iter().copied() {
             let read_level = if keyspace == "eventual" { ALL } else { Level::Linearizable };
             loop {
                 let request = Request::Get(get_request(keyspace, key, read_level));
-                let problem = match process.serve(request, WRITE_TIMEOUT).await {
+                let (kind, problem) = match process.serve(request, WRITE_TIMEOUT).await {
                     Some(Ok(Response::Get(got))) if got.found => break,
-                    Some(Err(error)) => chain(&error),
-                    _ => "it is lost".to_owned(),
+                    Some(Ok(_)) => (ViolationKind::Safety, "it is lost".to_owned()),
+                    Some(Err(error)) => (ViolationKind::Progress, chain(&error)),
+                    None => (ViolationKind::Progress, "the reading node has stopped".to_owned()),
                 };
                 if Instant::now() >= deadline {
-                    return Err(format!(
-                        "node {node} acknowledged {keyspace}/{key} at {level}, but {problem}"
-                    ));
+                    if reported.insert(kind) {
+                        let text = format!(
+                            "node {node} acknowledged {keyspace}/{key} at {level}, but {problem}"
+                        );
+                        self.world.report(Violation::new(kind, text));
+                    }
+                    break;
                 }
                 sleep(WRITE_PAUSE).await;
             }
         }
-        Ok(writes.len() as u64)
+        writes.len() as u64
     }
 }

@@ -40,7 +40,7 @@ const MEMBERS_MIN: usize = 3;
 
 struct Run<'a> {
     world: &'a SharedWorld,
-    load: Load<'a>,
+    load: &'a Load<'a>,
     rng: SeededRng,
     /// The nodes that have not been removed.
     members: Vec<usize>,
@@ -48,22 +48,26 @@ struct Run<'a> {
 
 /// Runs the scenario. Returns the number of acknowledged writes.
 pub(crate) async fn run(world: &SharedWorld) -> u64 {
-    let result = episodes(world).await;
+    let mut load = None;
+    world.run_steps(Box::pin(episodes(world, &mut load))).await;
     // This reports a panic in a Raft core, which may be the cause of the problem.
     for at in world.all().filter(|at| world.has_failed(*at)) {
         world.report_violation(format!("node {} has failed on a healthy disk", node_id(at)));
     }
-    result.unwrap_or_else(|problem| {
-        world.report_violation(problem);
-        0
-    })
+    let is_member =
+        |it: &Process| it.raft.catalog().node(it.raft.node_id()).is_some_and(|it| !it.removed);
+    match load.zip(world.processes().find(is_member)) {
+        Some((load, process)) => load.check(process).await,
+        None => 0,
+    }
 }
 
-async fn episodes(world: &SharedWorld) -> Result<u64, String> {
+/// Leaves the writes in `load`, also if an episode fails.
+async fn episodes<'a>(world: &'a SharedWorld, load: &mut Option<Load<'a>>) -> Result<(), String> {
     let mut rng = SeededRng::new(world.plan.execution_seed ^ 0xacc1);
     let all_have_catalog = || world.processes().all(|it| it.raft.catalog().epoch() > 0);
     world.eventually("all nodes have a catalog", READY_TIMEOUT, all_have_catalog).await?;
-    let load = Load::prepare(world, rng.next_u64()).await?;
+    let load = &*load.insert(Load::prepare(world, rng.next_u64()).await?);
     let mut run = Run { world, load, rng, members: world.all().collect() };
     run.await_health().await?;
     for _ in 0..EPISODES {
@@ -80,7 +84,7 @@ async fn episodes(world: &SharedWorld) -> Result<u64, String> {
         run.await_health().await?;
         world.causes.has_impostor.store(false, Ordering::Relaxed);
     }
-    run.load.check(run.processes(&[]).swap_remove(0)).await
+    Ok(())
 }
 
 impl Run<'_> {
@@ -129,7 +133,7 @@ impl Run<'_> {
         // Without writes in between, a copy cannot be told from its original by its disk.
         let age = Duration::from_millis(one_of(&mut self.rng, &[0, 300, 2_000]));
         self.must_serve(&[], age).await?;
-        let (world, load) = (self.world, &self.load);
+        let (world, load) = (self.world, self.load);
         let copies = disks.into_iter().map(async |(at, disk)| {
             let (copy, _alive) = world.start_stranger(at, disk, &format!("copy-{at}")).await?;
             copy.raft.await_first_contact().await;
@@ -139,7 +143,11 @@ impl Run<'_> {
             copy.stop();
             match departure {
                 _ if world.network.was_dialled(&format!("copy-{at}")) => {
-                    Err(format!("a copy of node {} has replaced the running original", node_id(at)))
+                    world.report_violation(format!(
+                        "a copy of node {} has replaced the running original",
+                        node_id(at)
+                    ));
+                    Ok(())
                 }
                 Ok(Departure::Duplicate(_)) => Ok(()),
                 _ => Err(format!("a copy of node {} does not exit", node_id(at))),
@@ -241,7 +249,7 @@ impl Run<'_> {
             if departure.is_err() {
                 return Ok(process.raft.problem().map(|_| *at));
             }
-            self.check_ranges_survive(&process)?;
+            self.check_ranges_survive(&process);
             self.world.stop(*at, |_| SimDisk::new());
             self.world.restart(*at).await;
             Ok(None)
@@ -250,19 +258,18 @@ impl Run<'_> {
     }
 
     /// Checks that each range of a node has a majority of other replicas with data.
-    fn check_ranges_survive(&self, process: &Process) -> Result<(), String> {
+    fn check_ranges_survive(&self, process: &Process) {
         let (catalog, node) = (process.raft.catalog(), process.raft.node_id());
         for range in ranges_on_node(&catalog, node) {
             let replicas = catalog.replicas(range);
             let others =
                 replicas.iter().filter_map(|other| self.world.group(node_index(*other), range));
             if others.filter(|group| !group.is_filling()).count() * 2 <= replicas.len() {
-                return Err(format!(
+                return self.world.report_violation(format!(
                     "node {node} discards its data, but range {range} has no majority"
                 ));
             }
         }
-        Ok(())
     }
 
     /// Recovers all ranges that have no majority, through a member that is not in `except`.
@@ -344,10 +351,11 @@ impl Run<'_> {
         self.must_serve(&[], SETTLE_TIME).await?;
         let refused = self.load.write(&removed, POLL_INTERVAL).await;
         if !refused.is_err_and(|error| error.contains("was permanently removed")) {
-            return Err(format!("removed node {} does not refuse writes", node_id(at)));
+            self.world
+                .report_violation(format!("removed node {} does not refuse writes", node_id(at)));
         }
         self.world.reach(Situation::RemovedNodeReturned);
-        self.load.check(self.processes(&[]).swap_remove(0)).await?;
+        self.load.check(self.processes(&[]).swap_remove(0)).await;
         self.world.kill(at);
         Ok(())
     }

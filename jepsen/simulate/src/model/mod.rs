@@ -35,8 +35,8 @@ use self::committed::{Log, Store, Version};
 pub(crate) use self::profile::Profile;
 use self::profile::Step;
 use crate::cluster::READY_TIMEOUT;
-use crate::history::Violation;
 use crate::run::FINAL_CLIENTS;
+use crate::violation::Violation;
 use crate::workload::Workload;
 use crate::world::SharedWorld;
 
@@ -121,7 +121,7 @@ impl Model {
             let (gateway, deadline) =
                 (world.any_process()?.gateway, Instant::now() + READY_TIMEOUT);
             if let Err(error) = gateway.admin().boxed().create_index(request, deadline).await {
-                world.report_violation(format!("failed to create an index: {error}"));
+                world.report_stall(format!("failed to create an index: {error}"));
             }
         }
         let record = Record {
@@ -201,7 +201,7 @@ impl Model {
         let spread = self.world.truth.lock().clock_spread();
         sleep(FINAL_TTL + delay + spread.min(FINAL_TTL) * 2).await;
         if let Err(problem) = client.final_reads().await {
-            self.world.report_violation(format!("{}: {problem}", self.workload.name()));
+            self.world.report_stall(format!("{}: {problem}", self.workload.name()));
         }
         let truth = self.world.truth.lock();
         let error =
@@ -225,6 +225,7 @@ impl Model {
                 text: format!("{name}: {anomaly} {key}: {text}; seen by {source}"),
                 key: Some(format!("{}/{key}", self.workload.keyspace())),
                 steps,
+                ..Violation::default()
             }
         });
         violations.collect()

@@ -355,7 +355,8 @@ impl Generator {
         let ReadPoint::Exactly(revision) =
             self.scan(request).await.ok_or(unreadable)?.0.call.read_point
         else {
-            return Err("a linearizable scan has no revision".to_owned());
+            self.report("a linearizable scan has no revision".to_owned());
+            return Ok(());
         };
         let log = self.read_log(revision).await?;
         model.record.lock().log = log;

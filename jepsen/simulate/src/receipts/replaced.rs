@@ -18,7 +18,7 @@ use crate::world::World;
 const CONCURRENT_READS: usize = 64;
 
 impl World {
-    /// Runs the checks that need all writes of the run. The replicas must have converged.
+    /// Runs the checks that need all writes of the run. The replicas should have converged.
     pub(crate) async fn check_ledger(&self) {
         let ledger = std::mem::take(&mut *self.ledger.lock());
         for workload in &self.plan.workloads {
@@ -88,7 +88,11 @@ impl World {
             {
                 return Ok(());
             }
-            other => return Err(format!("unreadable {key:?} after recovery: {other:?}")),
+            other => {
+                let name = workload.name();
+                self.report_stall(format!("{name}: unreadable {key:?} after recovery: {other:?}"));
+                return Ok(());
+            }
         };
         let found: Vec<Bytes> =
             got.entry.into_iter().chain(got.siblings).map(|it| it.value).collect();

@@ -71,6 +71,10 @@ impl Harness for SimulatedHarness {
         self.recorder.end(event, outcome);
     }
 
+    fn report_stall(&self, violation: String) {
+        self.world.report_stall(format!("{}: {violation}", self.recorder.workload().name()));
+    }
+
     fn report_violation(&self, violation: String) {
         let name = self.recorder.workload().name();
         self.world.report_violation(format!("{name}: {violation}"));

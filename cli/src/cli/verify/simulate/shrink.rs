@@ -24,7 +24,9 @@ pub(super) fn report_failure(
 ) {
     let plan = args.plan(played.seed);
     let problems = &played.outcome.problems;
-    output.notice(&format!("seed {} failed:", played.seed));
+    let mut kinds = Vec::from_iter(played.outcome.violations.iter().map(|it| it.kind.name()));
+    kinds.dedup();
+    output.notice(&format!("seed {} failed: {}", played.seed, kinds.join(", ")));
     for problem in problems {
         output.notice(&format!("  {problem}"));
     }

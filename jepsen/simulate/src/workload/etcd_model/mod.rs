@@ -30,8 +30,8 @@ use tonic::{Request, Status};
 use self::history::{History, Lease, TxnCall};
 use self::store::{PREFIX, TxnGenerator, remove_headers};
 use super::{FINAL_READ_TIMEOUT, TIMEOUTS, Workload};
-use crate::history::Violation;
 use crate::situations::Situation;
+use crate::violation::Violation;
 use crate::world::SharedWorld;
 
 /// The TTL of all leases: etcd's minimum.
@@ -139,14 +139,16 @@ impl EtcdModel {
         }
         if !self.world.exempt_corrupt_node() {
             let end = self.history.lock().log_end();
-            self.report(format!("leases remain, or watches stop before {end}: {state:?}"));
+            self.world.report_stall(format!(
+                "etcd: leases remain, or watches stop before {end}: {state:?}"
+            ));
         }
     }
 
     /// Returns the first violation in the history.
     pub(super) fn check(&self) -> Option<Violation> {
         let problem = self.history.lock().check(&self.world).err()?;
-        Some(Violation::other(format!("etcd: {problem}")))
+        Some(Violation::safety(format!("etcd: {problem}")))
     }
 
     fn report(&self, problem: String) {

@@ -32,7 +32,6 @@ pub(super) enum Condition {
     Running(usize),
     DiskFailed(usize),
     DiskCorrupt(usize),
-    /// The disk is full, or messages that say so are still in flight.
     DiskFull(usize),
     /// Unflushed writes take enough of the node's memory to start a flush, or several WAL segments wait for the disk.
     Backlog(usize),
@@ -67,8 +66,6 @@ pub(super) struct Retained {
     hinted_ranges: BTreeMap<usize, Vec<RangeId>>,
     /// The links, as sender and receiver, whose last message may have come from a wrong clock.
     wrong_readings: BTreeSet<(usize, usize)>,
-    /// By node, when the last message arrives that it has sent while its disk was full.
-    reported_full_until: BTreeMap<usize, Instant>,
 }
 
 /// Rounds a delay up to a power of two, so that there are few distinct conditions.
@@ -78,10 +75,12 @@ fn delay(from: usize, to: usize, time: Duration) -> Condition {
 }
 
 impl World {
-    /// Forgets the conditions of the cluster's start. Then samples them and checks the logs, until the world is dropped.
+    /// Forgets the conditions of the cluster's start, if that is over. Then samples them and checks the logs, until the world is dropped.
     pub(crate) fn monitor_conditions(self: &Arc<Self>) {
         self.sample_conditions();
-        self.causes.conditions.lock().clear();
+        if !self.plan.settings.starts_early {
+            self.causes.conditions.lock().clear();
+        }
         let world = Arc::downgrade(self);
         tokio::spawn(async move {
             while let Some(world) = world.upgrade() {
@@ -163,22 +162,6 @@ impl World {
         readings.iter().map(|(_, to)| Condition::OldClockReading(*to)).collect()
     }
 
-    /// The disks that delayed messages report as full, given the other conditions of a sample.
-    fn late_space_reports(&self, sample: &[Condition]) -> Vec<Condition> {
-        let (arrivals, now) =
-            (&mut self.causes.retained.lock().reported_full_until, Instant::now());
-        for condition in sample {
-            if let Condition::Delay(from, _, millis @ ..FOREVER_MS) = *condition
-                && sample.contains(&Condition::DiskFull(from))
-            {
-                let last = arrivals.entry(from).or_insert(now);
-                *last = (*last).max(now + Duration::from_millis(millis));
-            }
-        }
-        arrivals.retain(|_, last| *last > now);
-        arrivals.keys().copied().map(Condition::DiskFull).collect()
-    }
-
     /// Records the conditions that hold now. Call it before ending one that may be younger than the last sample.
     pub(crate) fn sample_conditions(&self) {
         let links = self.network.take_delays().into_iter();
@@ -218,7 +201,6 @@ impl World {
             found.extend(self.range_conditions(at, &newest));
         }
         found.extend(self.old_clock_readings(&found));
-        found.extend(self.late_space_reports(&found));
         found.extend(
             self.causes.has_impostor.load(Ordering::Relaxed).then_some(Condition::Impostor),
         );

@@ -13,10 +13,14 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use super::conditions::Condition;
 use super::reasons::{Evidence, has};
+use crate::violation::ViolationKind;
 use crate::world::World;
 
 /// An alarm about progress is raised after up to 15 s without any.
 const ALARM_DELAY: Duration = Duration::from_secs(15);
+
+/// These alarms, like the errors that are no alarm, show a fault of the node itself.
+const DATA_ALARMS: [&str; 2] = ["replicas-differ", "stopped-replica"];
 
 /// The errors that Quorate's crates have logged in one thread since the last check. Alarms are logged as errors.
 #[derive(Clone, Default)]
@@ -107,7 +111,16 @@ impl World {
             let evidence = self.evidence(None, &all_ranges(&self.newest_catalog()), elapsed);
             self.trace.line(|| format!("a node logs an error: {line}"));
             if !justifies(&evidence, &line) {
-                self.report_once("unjustified error log", format_args!("{line}({evidence})"));
+                let is_about_data =
+                    DATA_ALARMS.iter().any(|it| line.contains(it)) || !line.contains("alarm=");
+                let kind =
+                    if is_about_data { ViolationKind::Safety } else { ViolationKind::Diagnosis };
+                self.report_once(
+                    kind,
+                    "unjustified error log",
+                    elapsed,
+                    format_args!("{line}({evidence})"),
+                );
             }
         }
     }

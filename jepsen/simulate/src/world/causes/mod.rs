@@ -1,5 +1,7 @@
 //! Checks that every error has a cause. `conditions` records the true state. `reasons` names the state that justifies
 //! each error of a request, and `logs` does so for alarms and error logs. `resends` compares the attempts of a write.
+//!
+//! Add no rule about the product's timers here. A wrong diagnosis while faults begin or end fails no run.
 
 mod conditions;
 mod grpc;
@@ -28,6 +30,7 @@ use self::reasons::Evidence;
 use crate::exemptions::Exemption;
 use crate::node::{Process, node_index};
 use crate::topology::REQUEST_TIMEOUT;
+use crate::violation::{Violation, ViolationKind};
 use crate::world::World;
 
 /// A condition justifies errors for this long after it has ended: the time for failure detection and elections.
@@ -54,8 +57,8 @@ pub(crate) struct Causes {
     results: Mutex<resends::FirstResults>,
     /// The client IDs and sequence numbers of the writes that clients have retried.
     retried: Mutex<BTreeSet<(u64, u64)>>,
-    /// The kinds of violations so far. Each is reported once.
-    reported: Mutex<BTreeSet<String>>,
+    /// The kinds and classes of the violations so far, and whether they were tolerated. Each is reported once.
+    reported: Mutex<BTreeSet<(ViolationKind, String, bool)>>,
 }
 
 impl World {
@@ -67,9 +70,22 @@ impl World {
             .unwrap_or_default()
     }
 
-    fn report_once(&self, kind: &str, details: std::fmt::Arguments<'_>) {
-        if self.causes.reported.lock().insert(kind.to_owned()) {
-            self.report_violation(format!("{kind}: {details}"));
+    /// Reports the first violation of a class. A wrong diagnosis is tolerated if a fault began or ended in the last
+    /// `elapsed`, or in the recovery time before it.
+    fn report_once(
+        &self,
+        kind: ViolationKind,
+        class: &str,
+        elapsed: Duration,
+        details: std::fmt::Arguments<'_>,
+    ) {
+        let is_steady =
+            self.faults() == 0 || self.truth.lock().stable_for() > elapsed + RECOVERY_TIME;
+        let is_tolerated = kind == ViolationKind::Diagnosis && !is_steady;
+        if self.causes.reported.lock().insert((kind, class.to_owned(), is_tolerated)) {
+            self.report(
+                Violation::new(kind, format!("{class}: {details}")).tolerated_if(is_tolerated),
+            );
         }
     }
 
@@ -182,9 +198,12 @@ impl World {
         if !self.exempt(Exemption::OperatorArguments, is_operator_error)
             && !evidence.justifies(error, request, keyspace)
         {
+            let kind = reasons::kind_of(error, request);
             let request = request.map(|it| crate::request::describe(node, it)).unwrap_or_default();
             self.report_once(
+                kind,
                 &format!("unjustified {}", error.reason),
+                started.elapsed(),
                 format_args!("{} ({request}; {evidence})", error.message),
             );
         }
@@ -196,7 +215,9 @@ impl World {
         let all = self.causes.attempts.load(Ordering::Relaxed);
         if refused >= CALM_REFUSALS_MIN && refused * 4 > all {
             self.report_once(
+                ViolationKind::Progress,
                 "overloaded without a fault",
+                Duration::ZERO,
                 format_args!("{refused} of {all} requests: {message}"),
             );
         }

@@ -11,6 +11,7 @@ use quorate_types::{Mode, Reason, Timestamp};
 
 use super::conditions::Condition;
 use crate::node::EPOCH;
+use crate::violation::ViolationKind;
 
 /// A request waits for at most this many messages and syncs in sequence.
 const STEPS_MAX: u32 = 16;
@@ -327,6 +328,30 @@ impl Evidence {
             | Reason::NotImplemented
             | Reason::Internal => false,
         }
+    }
+}
+
+/// What an error without a cause violates. One that describes the request or its data is a wrong result.
+pub(super) fn kind_of(error: &v1::Error, request: Option<&Request>) -> ViolationKind {
+    match error.reason.parse() {
+        Ok(
+            Reason::NoLeader
+            | Reason::NoMajority
+            | Reason::TimedOut
+            | Reason::HoldersMissing
+            | Reason::NotCaughtUp
+            | Reason::NotConverged
+            | Reason::StalenessExceeded
+            | Reason::RangeMoved
+            | Reason::NodeStopping
+            | Reason::Overloaded
+            | Reason::DiskFull
+            | Reason::ClockOffset
+            | Reason::ClockSkew
+            | Reason::BelowWindow,
+        ) => ViolationKind::Diagnosis,
+        Ok(Reason::FieldInvalid) if request.is_none() => ViolationKind::Diagnosis,
+        _ => ViolationKind::Safety,
     }
 }
 

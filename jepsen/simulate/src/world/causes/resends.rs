@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::receipts::Exchange;
 use crate::request::describe;
+use crate::violation::ViolationKind;
 use crate::world::World;
 
 /// By keyspace, client ID and sequence number.
@@ -72,7 +73,12 @@ impl World {
         if first != now && !is_forgotten() {
             let request = describe(exchange.node, exchange.request);
             let problem = format_args!("{first:?}, then {now:?} ({request})");
-            self.report_once("resent write changed its result", problem);
+            self.report_once(
+                ViolationKind::Safety,
+                "resent write changed its result",
+                at.elapsed(),
+                problem,
+            );
         }
     }
 }
