@@ -139,7 +139,7 @@ class Driver:
             "go": [os.environ["GO_DRIVER"]],
             "typescript": [
                 "node",
-                "--no-deprecation",
+                "--throw-deprecation",
                 CLIENTS / "typescript/dist/tests/conformance-driver.js",
             ],
         }[name]

@@ -16,7 +16,8 @@ const (
 	timeoutMax = time.Hour
 	// The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 	messageBytesMax = 24 << 20
-	// The timeout of the first attempt. It doubles after each timeout or OVERLOADED error.
+	// The time after which the first attempt is hedged with another. It doubles after each hedge, timeout or OVERLOADED
+	// error. An attempt itself lasts until the request's deadline.
 	attemptTime = time.Second
 	// A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 	retryTimeMin = 50 * time.Millisecond
@@ -51,7 +52,7 @@ func (s *sharedState) markFailed(index int) {
 	s.detours.failed(index)
 }
 
-// retryState is the retry policy for one request: the endpoint and timeout of each attempt, whether to retry, and which
+// retryState is the retry policy for one request: the endpoint and hedge delay of each attempt, whether to retry, and which
 // error to report. It does no I/O.
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
@@ -73,8 +74,14 @@ type retryState struct {
 	idChanges int
 	// Whether an attempt may have been applied and no later response has ruled that out.
 	maybeApplied bool
-	best         *failure
-	requestID    RequestID
+	// Whether such an attempt has ended. Otherwise all are stalled, and their responses can still rule that out.
+	hasUncertainFailure bool
+	// The number of stalled attempts in flight.
+	stalled int
+	// Whether the deadline leaves no time for another attempt.
+	isExhausted bool
+	best        *failure
+	requestID   RequestID
 	// Whether the request ID was allocated here, as opposed to taken from an earlier error.
 	ownsID bool
 	// The moment that the request ID's FirstTried stands for.
@@ -98,15 +105,44 @@ func newRetryState(
 	}
 	if r.isWrite {
 		r.assignID()
+	} else if read, ok := request.(leveledRequest); ok && attemptTime < deadline.Sub(now) {
+		r.request = withSharedTime(request, read.GetConsistency().GetRungs())
 	}
 	return r, nil
 }
 
-// begin returns the endpoint and timeout for the next attempt, or the final error if the deadline has passed.
+// withSharedTime gives each rung of a read that has no budget, except the last, half of what is left of attemptTime. The
+// server would share the whole timeout, and fall back late.
+func withSharedTime(request proto.Message, rungs []*pb.Rung) proto.Message {
+	if len(rungs) < 2 {
+		return request
+	}
+	request = proto.Clone(request) // Requests can share their rungs.
+	share := attemptTime
+	for _, rung := range request.(leveledRequest).GetConsistency().GetRungs()[:len(rungs)-1] {
+		if rung.BudgetMs == 0 {
+			share /= 2
+			rung.BudgetMs = uint32(share.Milliseconds())
+		}
+	}
+	return request
+}
+
+// delay returns how long to wait before calling it again, or 0 if begin may follow. A request has at most as many
+// attempts in flight as there are endpoints, or two, because they may share one slow link.
+func (r *retryState) delay() time.Duration {
+	left := time.Until(r.deadline)
+	if r.stalled > 0 && (r.isExhausted || left < retryTimeMin || r.stalled >= max(2, len(r.shared.endpoints.addresses))) {
+		return retryTimeMin
+	}
+	return r.gate.delay(left, time.Now())
+}
+
+// begin returns the endpoint and hedge delay for the next attempt, or the final error if the deadline has passed.
 func (r *retryState) begin() (int, time.Duration, error) {
 	left := time.Until(r.deadline)
 	// Neither the first attempt nor the corrected one needs a minimum of time.
-	if r.attempts > r.correctedAfter && left < retryTimeMin {
+	if r.isExhausted || r.attempts > r.correctedAfter && left < retryTimeMin {
 		return 0, 0, r.finalError(nil, context.DeadlineExceeded)
 	}
 	r.to = r.shared.router.pick(r.shared.endpoints, r.request, r.isEventualByDefault(), r.visited)
@@ -145,6 +181,12 @@ func (r *retryState) failed(last *failure, kept kept) (time.Duration, error) {
 	if r.correctTime(last) {
 		return 0, nil
 	}
+	if last.isStalled {
+		r.stalled++
+		r.request = proto.Clone(r.request) // The attempt may not have serialized it yet.
+	} else if last.effect() != EffectNone {
+		r.hasUncertainFailure = true
+	}
 	endpoints := r.shared.endpoints
 	hasUntried := len(r.visited) < len(endpoints.addresses)
 	delay, shouldRetry := r.retryDelay(last, hasUntried)
@@ -158,7 +200,7 @@ func (r *retryState) failed(last *failure, kept kept) (time.Duration, error) {
 		r.maybeApplied = r.maybeApplied || last.effect() != EffectNone
 	}
 	if shouldRetry && !kept.route {
-		isFault := last.rejection == nil || isNodeFault(last.rejection)
+		isFault := last.rejection == nil && !last.isOverdue() || last.rejection != nil && isNodeFault(last.rejection)
 		r.shared.router.failed(r.to, isFault)
 		if isFault {
 			r.shared.markFailed(r.to.index)
@@ -170,9 +212,7 @@ func (r *retryState) failed(last *failure, kept kept) (time.Duration, error) {
 		(last.rejection.Reason == "HOLDERS_MISSING" || last.rejection.Reason == "OVERLOADED") {
 		r.timeouts++
 	}
-	if r.best == nil || last.priority() >= r.best.priority() {
-		r.best = last
-	}
+	r.record(last)
 	if !hasUntried {
 		clear(r.visited)
 		if r.best.isNodeSpecific() { // All endpoints were tried, and none succeeded.
@@ -191,9 +231,42 @@ func (r *retryState) failed(last *failure, kept kept) (time.Duration, error) {
 		return 0, r.finalError(last, nil)
 	}
 	if delay > 0 && delay+retryTimeMin >= time.Until(r.deadline) {
-		return 0, r.finalError(last, context.DeadlineExceeded)
+		if r.stalled == 0 {
+			return 0, r.finalError(last, context.DeadlineExceeded)
+		}
+		r.isExhausted = true
+		return 0, nil
 	}
 	return jittered(delay), nil
+}
+
+// failedLate records that a stalled attempt has failed. It returns the final error if no retry can change that.
+// isSending tells whether an attempt is in flight that has not stalled.
+func (r *retryState) failedLate(late *failure, isSending bool) error {
+	r.stalled--
+	r.hasUncertainFailure = r.hasUncertainFailure || late.effect() != EffectNone
+	r.maybeApplied = r.hasUncertainFailure || r.stalled > 0
+	r.record(late)
+	if late.rejection == nil || late.rejection.Retryable || late.isNodeSpecific() {
+		return nil
+	}
+	if r.ownsID && isReusedID(late.rejection) {
+		r.shared.identity.retire(r.requestID)
+	}
+	r.maybeApplied = (r.maybeApplied || isSending) && !isDecided(late.rejection)
+	return r.finalError(late, nil)
+}
+
+// resume returns to a stalled attempt that has succeeded.
+func (r *retryState) resume(to destination) {
+	r.to = to
+	r.gate.resume(to.index)
+}
+
+func (r *retryState) record(last *failure) {
+	if r.best == nil || last.priority() >= r.best.priority() {
+		r.best = last
+	}
 }
 
 // stopped returns the error for a request that the caller canceled during an attempt. The endpoint is not penalized.

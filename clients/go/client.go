@@ -3,14 +3,11 @@ package quorate
 
 import (
 	"context"
-	"errors"
 	"iter"
 	"slices"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 
 	pb "quorate/internal/proto"
 )
@@ -255,94 +252,6 @@ func (c *Client) consistency(set *settings, isRead bool) *pb.Consistency {
 type services struct {
 	pb.KvClient
 	pb.LeaseClient
-}
-
-// call is a method of services.
-type call[Request, Response any] func(services, context.Context, Request, ...grpc.CallOption) (Response, error)
-
-// run sends a request, and retries until it succeeds, fails permanently or times out.
-func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
-	ctx context.Context, c *Client, request Request, id RequestID, call call[Request, Response],
-) (Response, error) {
-	var none Response
-	retry, err := newRetryState(&c.link.shared, request, c.link.deadline(ctx), id)
-	if err != nil {
-		return none, err
-	}
-	defer retry.close()
-	for {
-		if cause := c.link.stopped(ctx); cause != nil {
-			return none, retry.finalError(nil, cause)
-		}
-		if delay := retry.gate.delay(time.Until(retry.deadline), time.Now()); delay > 0 {
-			wait(ctx, delay)
-			continue
-		}
-		index, timeout, err := retry.begin()
-		if err != nil {
-			return none, err
-		}
-		if index != retry.intended {
-			c.link.recheck(retry.intended)
-		}
-		connection := c.link.pools[index].acquire()
-		alternatives := c.link.shared.endpoints.others(retry.visited)
-		endpoint := liveness{c.link, connection, alternatives, probeDelay(time.Until(retry.deadline))}
-		response, failure := attempt(ctx, endpoint, timeout, request, call)
-		connection.release()
-		if failure == nil {
-			connection.noteResponse()
-			if isDegraded(response.GetReceipt()) {
-				c.link.startRound(request, retry.to)
-			}
-			if retry.succeeded(response.GetReceipt()) {
-				c.link.refreshRoutes(retry.to)
-			}
-			c.remember(response.GetReceipt().GetSessionToken())
-			return response, nil
-		}
-		if cause := c.link.stopped(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
-			return none, retry.stopped(failure, cause)
-		}
-		if failure.rejection != nil {
-			connection.noteResponse()
-		}
-		kept := retry.gate.failed(failure, len(alternatives) > 0, time.Now())
-		if failure.needsNewConnection() && !kept.connection {
-			connection.markFailed(failure.isFrozen)
-		}
-		pause, err := retry.failed(failure, kept)
-		if err != nil {
-			return none, err
-		}
-		wait(ctx, pause)
-		c.link.awaitReplacement(ctx, probeDelay(time.Until(retry.deadline)))
-	}
-}
-
-func attempt[Request, Response any](
-	ctx context.Context, endpoint liveness, timeout time.Duration, request Request, call call[Request, Response],
-) (Response, *failure) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	ctx, abandon := context.WithCancelCause(ctx)
-	defer abandon(nil)
-	if hasIncrements(request) {
-		if !endpoint.check(ctx) {
-			var none Response
-			return none, &failure{problem: errFrozen.Error(), isTimeout: true, isFrozen: true}
-		}
-		// Giving up leaves the effect unknown, so wait as long as for a stream.
-		endpoint.delay = probeDelayOfStreams
-	}
-	defer endpoint.monitor(ctx, abandon).cancel()
-	ctx, isSent := endpoint.link.prepare(ctx)
-	connection := endpoint.connection
-	response, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)
-	if err != nil {
-		return response, connection.readAttemptFailure(ctx, err, isSent.Load())
-	}
-	return response, nil
 }
 
 func (c *Client) remember(token []byte) {

@@ -32,7 +32,12 @@ const (
 	endpointDefault = "127.0.0.1:7450"
 	endpointsMax    = 64
 	timeoutDefault  = 5 * time.Second
-	connectTime     = 500 * time.Millisecond
+	// The time for TCP, TLS and the first HTTP/2 frame. A request does not wait that long before it tries another endpoint.
+	connectTimeout = 10 * time.Second
+	// A ping waits behind the data that was sent before it, so pings only clean up; health checks detect a frozen
+	// endpoint.
+	pingInterval = 10 * time.Second
+	pingTimeout  = time.Minute
 )
 
 // Options configures a client. Unset fields default to the CLI's environment variables, and then to the settings of a
@@ -170,13 +175,12 @@ func newEndpointPool(endpoint string, config credentials.TransportCredentials) (
 			grpc.MaxCallSendMsgSize(messageBytesMax), grpc.MaxCallRecvMsgSize(messageBytesMax)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: grpcbackoff.Config{
-				BaseDelay: connectTime / 5, Multiplier: 1.6, Jitter: 0.2, MaxDelay: connectTime,
+				BaseDelay: reconnectInterval / 5, Multiplier: 1.6, Jitter: 0.2, MaxDelay: reconnectInterval,
 			},
-			MinConnectTimeout: connectTime,
+			MinConnectTimeout: connectTimeout,
 		}),
-		// 10 s is the shortest interval that the library allows.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
-			Time: 10 * time.Second, Timeout: time.Second, PermitWithoutStream: true,
+			Time: pingInterval, Timeout: pingTimeout, PermitWithoutStream: true,
 		}),
 	}
 	return newPool(func(names resolver.Builder, refused *refusal) (*grpc.ClientConn, error) {

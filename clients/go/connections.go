@@ -103,7 +103,7 @@ func (p *pool) close() {
 }
 
 // establish replaces a failed connection with next, once that has connected. A node without a majority still serves
-// the weak levels, so only a frozen connection is also replaced by one that fails, and makes requests fail over at once.
+// the weak levels, so only a frozen connection is also replaced by one that has not connected.
 func (p *pool) establish(next, failed *connection, isFrozen bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), replacementTimeout)
 	defer cancel()

@@ -16,8 +16,10 @@ type endpoints struct {
 
 	mu         sync.Mutex
 	avoidUntil []time.Time
-	turn       int
-	sticky     int
+	// Frozen endpoints that have not responded since.
+	isSilent []bool
+	turn     int
+	sticky   int
 }
 
 func newEndpoints(addresses []string) *endpoints {
@@ -25,6 +27,7 @@ func newEndpoints(addresses []string) *endpoints {
 		addresses:  addresses,
 		budget:     newRetryBudget(len(addresses)),
 		avoidUntil: make([]time.Time, len(addresses)),
+		isSilent:   make([]bool, len(addresses)),
 	}
 }
 
@@ -56,6 +59,15 @@ func (e *endpoints) markFailed(i int) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.avoidUntil[i] = time.Now().Add(avoidDuration)
+}
+
+// setSilent avoids the endpoint indefinitely, or ends that. It reports whether this is a change.
+func (e *endpoints) setSilent(i int, isSilent bool) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	wasSilent := e.isSilent[i]
+	e.isSilent[i] = isSilent
+	return isSilent != wasSilent
 }
 
 // markHealthy records that the endpoint served a request.
@@ -96,4 +108,6 @@ func (e *endpoints) pickNext(visited map[int]bool) int {
 	return best
 }
 
-func (e *endpoints) isHealthy(i int) bool { return !e.avoidUntil[i].After(time.Now()) }
+func (e *endpoints) isHealthy(i int) bool {
+	return !e.isSilent[i] && !e.avoidUntil[i].After(time.Now())
+}

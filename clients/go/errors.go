@@ -111,8 +111,10 @@ type failure struct {
 	isSent bool
 	// Whether the attempt might have succeeded with more time.
 	isTimeout bool
-	// Whether it was abandoned because its endpoint did not respond to a health check.
+	// Whether its endpoint did not respond to a health check.
 	isFrozen bool
+	// Whether it is still in flight: it is overdue, or its endpoint seems frozen.
+	isStalled bool
 	// The retry delay suggested by the server, or 0.
 	retryAfter time.Duration
 }
@@ -164,6 +166,9 @@ func (f *failure) effect() Effect {
 	}
 	return EffectNone
 }
+
+// isOverdue reports whether the attempt has merely outlasted its hedge delay.
+func (f *failure) isOverdue() bool { return f.isStalled && !f.isFrozen }
 
 // isNodeSpecific reports whether another node might succeed: this one does not know the keyspace yet, or runs an older
 // version.

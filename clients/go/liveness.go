@@ -13,7 +13,7 @@ import (
 
 // A frozen endpoint accepts connections but never responds. An attempt that is merely slow must keep its whole
 // timeout, so a slow response alone proves nothing. The client sends the endpoint a health check, which a running node
-// answers at once, and gives up on the endpoint only if it stays silent while another endpoint answers one.
+// answers at once, and leaves the endpoint only if it stays silent while another endpoint answers one.
 // If the client has only one endpoint, a new connection to it takes the place of another endpoint.
 // Concurrent attempts share their health checks.
 
@@ -23,7 +23,7 @@ const (
 	probeDelaysPerTimeout = 8
 	probeDelayMin         = 10 * time.Millisecond
 	probeDelayMax         = 250 * time.Millisecond
-	// The probe delay of an open watch. The gRPC library allows keep-alive pings only every 10 s.
+	// The probe delay of an open watch. It doubles while the watch's streams stall.
 	probeDelayOfStreams = time.Second
 	// A request that cannot be retried is preceded by a health check, unless its endpoint responded within this time.
 	responseFreshness = time.Second
@@ -105,7 +105,9 @@ func (l liveness) reconnect(ctx context.Context, isSilent func() bool) {
 		if other == nil {
 			continue
 		}
-		isRunning := l.probe(ctx, other)
+		limited, cancel := context.WithTimeout(ctx, reconnectInterval+l.delay)
+		isRunning := l.probe(limited, other)
+		cancel()
 		if isRunning && isSilent() {
 			other.adopt()
 		}
@@ -114,6 +116,27 @@ func (l liveness) reconnect(ctx context.Context, isSilent func() bool) {
 			return
 		}
 	}
+}
+
+// avoidWhileSilent keeps requests away from a frozen endpoint until a health check ends there. Each would otherwise
+// have to find out again.
+func (l *link) avoidWhileSilent(index int) {
+	if len(l.pools) == 1 || !l.shared.endpoints.setSilent(index, true) {
+		return
+	}
+	go func() {
+		defer l.shared.endpoints.setSilent(index, false)
+		for isSilent := true; isSilent && l.lifetime.Err() == nil; {
+			ctx, cancel := context.WithTimeout(l.lifetime, replacementTimeout)
+			connection := l.pools[index].acquire()
+			liveness{link: l}.probe(ctx, connection)
+			if isSilent = ctx.Err() != nil; isSilent {
+				connection.markFailed(true)
+			}
+			connection.release()
+			cancel()
+		}
+	}()
 }
 
 // healthCheck is shared by concurrent attempts, and canceled when none waits for it.

@@ -132,7 +132,7 @@ func (l *link) recheck(index int) {
 func (l *link) sendProbe(ctx context.Context, to candidate, probe *pb.GetRequest) probeResult {
 	timeout := time.Duration(probe.Consistency.Rungs[0].BudgetMs) * time.Millisecond
 	if to.connection.GetState() != connectivity.Ready {
-		timeout += connectTime
+		timeout += probeBudgetMaxMillis * time.Millisecond
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

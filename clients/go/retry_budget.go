@@ -72,7 +72,7 @@ type kept struct {
 type retryGate struct {
 	budget   *retryBudget
 	isExempt bool
-	// The endpoint, timeout and start of the latest attempt.
+	// The endpoint, hedge delay and start of the latest attempt.
 	index   int
 	timeout time.Duration
 	began   time.Time
@@ -100,6 +100,9 @@ func newRetryGate(budget *retryBudget, request proto.Message) retryGate {
 func (g *retryGate) begin(index int, timeout time.Duration, now time.Time) {
 	g.index, g.timeout, g.began = index, timeout, now
 }
+
+// resume returns to an earlier attempt, which has responded first. Its hedge gets no refund.
+func (g *retryGate) resume(index int) { g.index, g.hasToken = index, false }
 
 // succeeded records that the attempt succeeded.
 func (g *retryGate) succeeded(receipt *pb.Receipt, now time.Time) {
@@ -134,7 +137,7 @@ func (g *retryGate) failed(last *failure, hasUntried bool, now time.Time) kept {
 	switch {
 	case reason == "OVERLOADED":
 		result = kept{route: true, connection: true}
-	case reason == "TIMED_OUT", reason == "HOLDERS_MISSING" && hasRunOut:
+	case last.isOverdue(), reason == "TIMED_OUT", reason == "HOLDERS_MISSING" && hasRunOut:
 		// An isolated node times out too. As a last resort, a new connection may reach another.
 		result = kept{route: isServing, connection: isServing || hasUntried}
 	case last.isTimeout && last.isSent && hasRunOut && !last.isFrozen:

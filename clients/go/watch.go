@@ -19,6 +19,8 @@ const (
 	progressTime = 2 * time.Second
 	// A stream without messages for this long is considered broken.
 	idleTimeoutMax = 3 * progressTime
+	// How often a stream's timeouts can double.
+	stallsMax = 8
 )
 
 // Watch is an active watch. It delivers each committed put and delete exactly once, in revision order. If its
@@ -159,6 +161,9 @@ type watchState struct {
 	positions map[uint64]Position
 	// The maximum time to find a server. It is 0 (no limit) once a server has accepted the watch.
 	timeout time.Duration
+	// Each stream that falls silent doubles the timeouts, and each later message halves them again. A large message on
+	// a slow link looks like silence, and must arrive eventually.
+	stalls int
 
 	since    time.Time
 	visited  map[int]bool
@@ -217,11 +222,13 @@ func (w *watchState) follow(
 	if w.timeout > 0 {
 		opening.delay = probeDelay(w.timeout - time.Since(w.since))
 	}
-	openingContext, stopOpening := context.WithCancel(streamContext)
-	defer stopOpening()
-	defer opening.monitor(openingContext, cancel).cancel()
-	open := liveness{w.link, connection, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
-	defer open.monitor(streamContext, cancel).cancel()
+	monitor := func(l liveness) func() {
+		ctx, stop := context.WithCancel(streamContext)
+		alarm := l.monitor(ctx, cancel)
+		return func() { stop(); alarm.cancel() }
+	}
+	stopMonitor, isOpen := monitor(opening), false
+	defer func() { stopMonitor() }()
 	var isIdle atomic.Bool
 	timer := time.AfterFunc(idleTimeout, func() { isIdle.Store(true); cancel(nil) })
 	defer timer.Stop()
@@ -234,15 +241,25 @@ func (w *watchState) follow(
 			break
 		}
 		timer.Stop() // A slow reader must not time out the stream.
-		stopOpening()
+		if !isOpen || w.stalls > 0 {
+			if isOpen {
+				w.stalls--
+			}
+			stopMonitor()
+			others := endpoints.others(map[int]bool{index: true})
+			stopMonitor, isOpen = monitor(liveness{w.link, connection, others, probeDelayOfStreams << w.stalls}), true
+		}
 		connection.noteResponse()
 		w.recordMessage(index, message)
-		idleTimeout = idleTimeoutMax
+		idleTimeout = idleTimeoutMax << w.stalls
 		select {
 		case messages <- message:
 		case <-w.link.lifetime.Done():
 		case <-ctx.Done(): // The watch's context, not the stream's: a stream failure must not drop the message.
 		}
+	}
+	if isOpen && (isIdle.Load() || errors.Is(context.Cause(streamContext), errFrozen)) {
+		w.stalls = min(w.stalls+1, stallsMax)
 	}
 	switch {
 	case isIdle.Load():

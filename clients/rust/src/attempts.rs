@@ -1,9 +1,12 @@
-//! The retry loop of one request: the endpoint and timeout of each attempt, and the error to return
-//! if all attempts fail.
+//! The retry loop of one request: the endpoint of each attempt, when to hedge it, and the error to return
+//! if all attempts fail. Every attempt may last until the request's deadline; see `stalled`.
 
+use std::future::{pending, poll_fn};
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt};
 use quorate_proto::v1;
 use quorate_types::{Effect, RangeId, Reason, RequestHandle, RequestId, Timestamp, boxed_future};
 use tokio::time::Instant;
@@ -15,13 +18,14 @@ use crate::error::{ClientError, Fate, LostError};
 use crate::error_priority::BestFailure;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
-use crate::liveness::{Liveness, probe_delay};
+use crate::liveness::{Liveness, frozen_failure, probe_delay};
 use crate::options::{WriteOptions, check_timeout};
 use crate::pipeline::Admission;
 use crate::request::{self, Request, Response};
 use crate::request_ids::{RequestIdGuard, request_id};
 use crate::retry::{RetryDecision, RetryState, is_reused_id, needs_new_connection};
 use crate::retry_budget::{Kept, RetryGate};
+use crate::stalled::{StalledAttempts, overdue_failure};
 use crate::stream::CallResult;
 use crate::{batch_retry, unary};
 
@@ -89,11 +93,26 @@ struct PendingRequest<'a> {
     /// The number of attempts before the write's time was corrected, or 0.
     corrected_after: u32,
     timeouts: u32,
+    /// Whether an attempt is in flight that has not stalled.
+    is_sending: bool,
+    /// Whether such an attempt has failed, and may have been applied.
+    has_uncertain_failure: bool,
     last_failure: Option<Failure>,
     /// The failure to report if no attempt succeeds.
     best_failure: BestFailure,
     /// The latest partial batch response, if any.
     partial: Option<Box<Response>>,
+}
+
+/// Why the retry loop has ended.
+enum Ending {
+    Served(Box<Response>),
+    /// No attempt can succeed.
+    GaveUp,
+    /// No further attempt may be sent, but those in flight can succeed.
+    Exhausted,
+    /// A stalled attempt has had a conclusive response.
+    Overtaken(Destination, CallResult),
 }
 
 impl Client {
@@ -122,6 +141,8 @@ impl Client {
             first_tried_at: started,
             corrected_after: 0,
             timeouts: 0,
+            is_sending: false,
+            has_uncertain_failure: false,
             last_failure: None,
             best_failure: BestFailure::default(),
             partial: None,
@@ -138,7 +159,7 @@ impl Client {
     }
 }
 
-impl PendingRequest<'_> {
+impl<'a> PendingRequest<'a> {
     /// Fills in the keyspace and request ID if the caller omitted them, and looks up the range.
     fn prepare(&mut self, id_source: RequestIdSource) {
         if let Some(keyspace) = self.request.keyspace_mut()
@@ -147,11 +168,16 @@ impl PendingRequest<'_> {
             keyspace.push_str(&self.client.keyspace);
         }
         // Sessions start with a token of their own, so other requests need none in their receipt.
+        let is_write = self.request.is_write();
         if let Some(consistency) = self.request.consistency_mut() {
             let consistency = consistency.get_or_insert_default();
             consistency.no_session = consistency.session_token.is_empty();
+            let hedge_delay = self.client.shared.attempt_timeout;
+            if !is_write && hedge_delay < self.timeout {
+                share_time(&mut consistency.rungs, hedge_delay);
+            }
         }
-        if self.request.is_write() {
+        if is_write {
             self.assign_id(id_source);
         }
         self.range = self.client.range_for(&self.request);
@@ -191,13 +217,79 @@ impl PendingRequest<'_> {
 
     #[boxed_future]
     async fn run(&mut self) -> Result<Box<Response>, ClientError> {
-        let shared = &self.client.shared;
-        let endpoints = &shared.endpoints;
+        let stalled = StalledAttempts::default();
+        let ending = {
+            let mut retries = pin!(self.retry(&stalled));
+            // The attempts are polled after the loop that adds them.
+            let first = poll_fn(|task| match retries.as_mut().poll(task) {
+                Poll::Pending => match stalled.poll_conclusive(task) {
+                    Poll::Ready(Some((sent, result))) => {
+                        Poll::Ready(Ending::Overtaken(sent, result))
+                    }
+                    Poll::Ready(None) | Poll::Pending => Poll::Pending,
+                },
+                ending @ Poll::Ready(_) => ending,
+            });
+            first.await
+        };
+        let late = match ending {
+            Ending::Served(response) => return Ok(response),
+            Ending::GaveUp => None,
+            Ending::Overtaken(sent, result) => Some((sent, result)),
+            Ending::Exhausted => {
+                let late = poll_fn(|task| stalled.poll_conclusive(task)).await;
+                for failure in stalled.failures() {
+                    self.best_failure.record(&failure);
+                }
+                late
+            }
+        };
+        // A stalled attempt counted as one that may have been applied. Its response can rule that out.
+        self.retry_state.maybe_applied &= self.has_uncertain_failure || stalled.may_be_applied();
+        self.retry_state.maybe_applied |= self.is_sending;
+        if let Some((sent, result)) = late {
+            self.gate.resume(sent.index);
+            match self.accept(sent, result).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => {
+                    if is_reused_id(&failure) {
+                        self.retire_client_id();
+                    }
+                    self.retry_state.on_failure(&failure, false, false);
+                    self.best_failure.record(&failure);
+                    self.last_failure = Some(failure);
+                }
+            }
+        }
+        self.finish()
+    }
+
+    /// Learns from the result of an attempt. A batch with parts to retry counts as a failure.
+    async fn accept(&mut self, sent: Destination, result: CallResult) -> CallResult {
+        let response = self.client.intercept(&self.request, result).await?;
+        self.client.update_routes(&self.request, &response, self.range, sent);
+        self.client.notify_observer(&self.request, &response, self.started);
+        if batch_retry::has_reused_id(&response) {
+            self.retire_client_id();
+        }
+        if let Some(failure) = batch_retry::retryable_failure(&response) {
+            self.partial = Some(response);
+            return Err(failure);
+        }
+        let endpoints = &self.client.shared.endpoints;
+        self.gate.succeeded(&endpoints.budget, response.receipt(), endpoints.now_millis());
+        Ok(response)
+    }
+
+    /// Makes attempts until one succeeds, or no further one may be sent.
+    async fn retry(&mut self, stalled: &StalledAttempts<'a>) -> Ending {
+        let client = self.client;
+        let (shared, endpoints) = (&client.shared, &client.shared.endpoints);
         // A pipeline may have kept the request waiting.
         let mut has_waited = self.client.streams.is_some();
         loop {
-            let Some(attempt_timeout) = self.attempt_timeout() else {
-                return self.finish();
+            let Some(hedge_delay) = self.hedge_delay() else {
+                return Ending::Exhausted;
             };
             let sent = self.client.destination(&self.request, self.range, self.visited);
             let index = sent.index;
@@ -205,25 +297,19 @@ impl PendingRequest<'_> {
             self.visited.add(index);
             self.attempts += 1;
             self.mark_attempt(has_waited);
-            self.gate.begin(index, attempt_timeout, endpoints.now_millis());
-            let result = self.monitored_attempt(index, attempt_timeout).await;
-            let failure = match self.client.intercept(&self.request, result).await {
-                Ok(response) => {
-                    self.client.update_routes(&self.request, &response, self.range, sent);
-                    self.client.notify_observer(&self.request, &response, self.started);
-                    if batch_retry::has_reused_id(&response) {
-                        self.retire_client_id();
+            self.gate.begin(index, hedge_delay, endpoints.now_millis());
+            self.is_sending = true;
+            let failure = match self.monitored_attempt(sent, hedge_delay, stalled).await {
+                Ok(result) => match self.accept(sent, result).await {
+                    Ok(response) => return Ending::Served(response),
+                    Err(failure) => {
+                        self.has_uncertain_failure |= failure.effect() != Effect::None;
+                        failure
                     }
-                    let Some(failure) = batch_retry::retryable_failure(&response) else {
-                        let now_ms = endpoints.now_millis();
-                        self.gate.succeeded(&endpoints.budget, response.receipt(), now_ms);
-                        return Ok(response);
-                    };
-                    self.partial = Some(response);
-                    failure
-                }
-                Err(failure) => failure,
+                },
+                Err(stall) => stall,
             };
+            self.is_sending = false;
             if let Failure::Refused(error) = &failure {
                 endpoints.record_response(index);
                 // The retry budget limits its next attempt. Its long pause would leave the node idle.
@@ -244,9 +330,9 @@ impl PendingRequest<'_> {
             match self.on_failure(failure, sent, kept) {
                 RetryDecision::Retry { pause, .. } if shared.retries && self.may_retry() => {
                     if !self.pause(pause).await {
-                        return self.finish();
+                        return Ending::Exhausted;
                     }
-                    self.wait_for_budget().await;
+                    self.wait_for_budget(stalled).await;
                     if endpoints.len() == 1 {
                         let remaining = self.timeout.saturating_sub(self.started.elapsed());
                         let connections = &endpoints.get(index).connections;
@@ -254,7 +340,7 @@ impl PendingRequest<'_> {
                     }
                 }
                 RetryDecision::ReassignId => self.reassign_id(),
-                RetryDecision::Retry { .. } | RetryDecision::GiveUp => return self.finish(),
+                RetryDecision::Retry { .. } | RetryDecision::GiveUp => return Ending::GaveUp,
             }
         }
     }
@@ -325,31 +411,60 @@ impl PendingRequest<'_> {
         }
     }
 
-    /// One attempt, which ends early or is not sent if its endpoint is frozen.
-    async fn monitored_attempt(&self, index: usize, timeout: Duration) -> CallResult {
+    /// One attempt and its result. One that is not safe to resend is not sent to a frozen endpoint.
+    ///
+    /// # Errors
+    ///
+    /// Why the attempt has stalled. It continues in `stalled`.
+    async fn monitored_attempt(
+        &self,
+        sent: Destination,
+        hedge_delay: Duration,
+        stalled: &StalledAttempts<'a>,
+    ) -> Result<CallResult, Failure> {
+        let shared = &self.client.shared;
         let remaining = || self.timeout.saturating_sub(self.started.elapsed());
-        let liveness = Liveness::new(&self.client.shared, index, self.visited, remaining())
+        let liveness = Liveness::new(shared, sent.index, self.visited, remaining())
             .with_new_connections(self.timeouts == 0);
-        if request::is_repeatable(&self.request) {
-            return liveness.monitor(pin!(self.attempt(index, timeout))).await;
+        if !request::is_repeatable(&self.request) {
+            return Ok(match liveness.check(remaining()).await {
+                Ok(()) => self.attempt(sent.index, remaining()).await,
+                Err(failure) => Err(failure),
+            });
         }
-        liveness.check(timeout).await?;
-        self.attempt(index, timeout.min(remaining())).await
+        let mut attempt = self.attempt(sent.index, remaining());
+        let may_hedge = shared.retries && hedge_delay < remaining();
+        let overdue = async {
+            if may_hedge { tokio::time::sleep(hedge_delay).await } else { pending().await }
+        };
+        let stall = tokio::select! {
+            biased;
+            result = &mut attempt => return Ok(result),
+            () = liveness.until_frozen() => frozen_failure(),
+            () = overdue => overdue_failure(),
+        };
+        stalled.add(sent, attempt);
+        Err(stall)
     }
 
     /// One attempt, as a unary call or on a pipeline stream.
-    async fn attempt(&self, index: usize, timeout: Duration) -> CallResult {
-        let endpoint = self.client.shared.endpoints.get(index);
-        match &self.client.streams {
-            Some(lanes) => lanes.get_or_open(index, endpoint).call(&self.request, timeout).await,
-            // Boxed: a unary call's future is large and would bloat every pipelined request.
-            None => unary::call(endpoint, self.request.clone(), timeout).await.map(Box::new),
+    fn attempt(&self, index: usize, timeout: Duration) -> BoxFuture<'a, CallResult> {
+        let (client, request) = (self.client, self.request.clone());
+        let endpoint = client.shared.endpoints.get(index);
+        match &client.streams {
+            Some(lanes) => {
+                let stream = lanes.get_or_open(index, endpoint);
+                async move { stream.call(request, timeout).await }.boxed()
+            }
+            None => {
+                async move { unary::call(endpoint, request, timeout).await.map(Box::new) }.boxed()
+            }
         }
     }
 
     /// The remaining time, capped at the attempt timeout, which doubles after each attempt that
     /// needed more time. `None` if the deadline leaves no time for another attempt.
-    fn attempt_timeout(&self) -> Option<Duration> {
+    fn hedge_delay(&self) -> Option<Duration> {
         let remaining = self.timeout.saturating_sub(self.started.elapsed());
         let doubled = 1_u32 << self.timeouts.min(16);
         let attempt_limit = self.client.shared.attempt_timeout.saturating_mul(doubled);
@@ -422,9 +537,13 @@ impl PendingRequest<'_> {
         true
     }
 
-    /// Waits until the retry budget admits the next attempt, or the request times out.
-    async fn wait_for_budget(&mut self) {
+    /// Waits until the retry budget admits the next attempt, or the request times out. A request has at most as many
+    /// attempts in flight as there are endpoints, or two, because they may share one slow link.
+    async fn wait_for_budget(&mut self, stalled: &StalledAttempts<'a>) {
         let endpoints = &self.client.shared.endpoints;
+        while stalled.in_flight() >= endpoints.len().max(2) {
+            tokio::time::sleep(RETRY_TIME_MIN).await;
+        }
         loop {
             let remaining = self.timeout.saturating_sub(self.started.elapsed());
             let delay = self.gate.delay(&endpoints.budget, remaining, endpoints.now_millis());
@@ -510,6 +629,17 @@ impl PendingRequest<'_> {
                 .map(|(range, request)| RequestHandle { range, request }),
             attempts: self.attempts,
         }
+    }
+}
+
+/// Gives each rung of a read that has no budget, except the last, half of what is left of `time`. The server would
+/// share the whole timeout, and fall back late.
+fn share_time(rungs: &mut [v1::Rung], time: Duration) {
+    let mut share_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+    let fallbacks = rungs.len().saturating_sub(1);
+    for rung in rungs[..fallbacks].iter_mut().filter(|rung| rung.budget_ms == 0) {
+        share_ms /= 2;
+        rung.budget_ms = share_ms.max(1);
     }
 }
 

@@ -21,8 +21,8 @@ use tonic::transport::Endpoint as Settings;
 use crate::auth_channel::{AuthChannel, Transport};
 use crate::environment;
 use crate::limits::{
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEP_ALIVE, RECONNECT_INTERVAL, REPLACEMENT_TIMEOUT,
-    STREAM_WINDOW_BYTES,
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, RECONNECT_INTERVAL,
+    REPLACEMENT_TIMEOUT, STREAM_WINDOW_BYTES,
 };
 use crate::options::TlsOptions;
 
@@ -276,7 +276,7 @@ fn settings(address: &str) -> Result<Settings, FieldError> {
     }
     Ok(settings
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))

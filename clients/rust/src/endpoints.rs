@@ -195,8 +195,15 @@ impl Endpoints {
 
     /// Whether the endpoint has responded to any request within `period` before now.
     pub(crate) fn responded_within(&self, index: usize, period: Duration) -> bool {
-        let responded_at = self.all[index].responded_at_millis.load(Ordering::Relaxed);
-        responded_at != 0 && self.now_millis().saturating_sub(responded_at) < millis(period)
+        self.silence(index) < period
+    }
+
+    /// The time since the endpoint's last response; the maximum if it has failed since, or never responded.
+    pub(crate) fn silence(&self, index: usize) -> Duration {
+        match self.all[index].responded_at_millis.load(Ordering::Relaxed) {
+            0 => Duration::MAX,
+            at => Duration::from_millis(self.now_millis().saturating_sub(at)),
+        }
     }
 
     /// Healthy endpoints whose node ID is unknown.

@@ -308,6 +308,7 @@ mod scans;
 pub mod secrets;
 mod session;
 mod siblings;
+mod stalled;
 mod stream;
 mod ttl;
 mod typed;

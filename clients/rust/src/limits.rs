@@ -9,15 +9,23 @@ pub const PIPELINE_IN_FLIGHT_MAX: usize = 512;
 /// larger request is sent alone.
 pub const PIPELINE_IN_FLIGHT_MAX_KIB: u32 = 64 << 10;
 
-/// Timeout for establishing a TCP connection to one address. It excludes the lookup of a name.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for establishing a TCP connection to one address. It excludes the lookup of a name. A request does not
+/// wait that long before it also tries another endpoint.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Both the idle time before an HTTP/2 ping and the ping's timeout. A hung or partitioned server is
-/// detected after twice this time.
-pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Idle time before an HTTP/2 ping.
+pub const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Timeout of a request's first attempt. It doubles after each timeout or `OVERLOADED` error,
-/// so that slow requests can still complete.
+/// A connection is closed if a ping has no response for this long. A ping waits behind the data that was sent
+/// before it, so pings only clean up; health checks detect a frozen endpoint.
+pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Both the silence after which an open watch sends its endpoint a health check, and the time for the response.
+/// The second doubles while the watch's streams stall.
+pub const STREAM_PROBE_DELAY: Duration = Duration::from_secs(1);
+
+/// Time after which a request's first attempt is hedged with another. It doubles after each hedge, timeout or
+/// `OVERLOADED` error. An attempt itself lasts until the request's deadline.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how
@@ -51,7 +59,7 @@ pub const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 /// Upper limit on a retry delay suggested by a server.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
-/// Capacity of a client's retry budget. A retry after a timeout or `OVERLOADED` waits for a token, and
+/// Capacity of a client's retry budget. A hedge, or a retry after a timeout or `OVERLOADED`, waits for a token, and
 /// returns it unless it fails that way again. Failover and requests for leases and locks need none.
 pub const RETRY_BUDGET_TOKENS: u64 = 10;
 
@@ -74,7 +82,7 @@ pub const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 pub const PROBE_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum time that a node has to serve the first rung in such a search, unless the rung's budget is
-/// shorter. A new connection gets [`CONNECT_TIMEOUT`] more.
+/// shorter. A new connection gets this time in addition.
 pub const RUNG_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Number of new connections that such a search tries if the client has only one endpoint. With several

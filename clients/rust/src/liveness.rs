@@ -2,11 +2,12 @@
 //! request's timeout.
 //!
 //! An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing.
-//! The client sends the endpoint a health check, which a running node answers at once, and gives up on the
+//! The client sends the endpoint a health check, which a running node answers at once, and leaves the
 //! endpoint only if it stays silent while another endpoint answers one. If there is only one endpoint, a
 //! new connection to it takes the place of the others. Concurrent attempts share their health checks.
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{self, BoxFuture, WeakShared};
@@ -21,12 +22,13 @@ use crate::connections::Generation;
 use crate::endpoints::{Endpoint, Visited};
 use crate::failure::Failure;
 use crate::limits::{
-    CONNECT_TIMEOUT, PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RESPONSE_FRESHNESS,
+    PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RECONNECT_INTERVAL,
+    RESPONSE_FRESHNESS, STREAM_PROBE_DELAY,
 };
 
 const UNRESPONSIVE: &str = "the endpoint did not respond to a health check";
 
-/// The failure of an attempt that was abandoned because its endpoint is frozen.
+/// The failure of an attempt whose endpoint seems frozen.
 pub(crate) fn frozen_failure() -> Failure {
     Failure::Lost { problem: UNRESPONSIVE.to_owned(), timed_out: true }
 }
@@ -71,6 +73,36 @@ pub(crate) fn probe_delay(shared: &Shared, remaining: Duration) -> Duration {
         .max(PROBE_DELAY_MIN)
 }
 
+/// Completes once the node of an open stream leaves a health check unanswered for `timeout`. `channel` is a
+/// connection of the stream's `generation` to endpoint `index`.
+pub(crate) async fn until_silent(
+    shared: Arc<Shared>,
+    index: usize,
+    generation: Generation,
+    channel: AuthChannel,
+    timeout: Duration,
+) {
+    let (endpoints, endpoint) = (&shared.endpoints, shared.endpoints.get(index));
+    let is_current = || endpoint.connections.generation() == generation;
+    loop {
+        if !is_current() {
+            tokio::time::sleep(STREAM_PROBE_DELAY).await;
+            if tokio::time::timeout(timeout, channel.clone().health_check()).await != Ok(true) {
+                return;
+            }
+        } else if endpoints.responded_within(index, STREAM_PROBE_DELAY) {
+            tokio::time::sleep(STREAM_PROBE_DELAY.saturating_sub(endpoints.silence(index))).await;
+        } else {
+            let check = shared_health_check(endpoint, STREAM_PROBE_DELAY);
+            if tokio::time::timeout(timeout, check).await == Ok(true) {
+                endpoints.record_response(index);
+            } else if !is_current() || !endpoints.responded_within(index, STREAM_PROBE_DELAY) {
+                return;
+            }
+        }
+    }
+}
+
 /// Monitors the endpoint of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Liveness<'a> {
@@ -113,7 +145,7 @@ impl<'a> Liveness<'a> {
         tokio::select! {
             biased;
             result = attempt => result,
-            () = self.until_frozen(), if self.has_alternative() => Err(frozen_failure()),
+            () = self.until_frozen() => Err(frozen_failure()),
         }
     }
 
@@ -140,7 +172,11 @@ impl<'a> Liveness<'a> {
             && (self.may_reconnect || self.visited.has_unvisited(self.shared.endpoints.len()))
     }
 
-    async fn until_frozen(self) {
+    /// Completes if the endpoint seems frozen, and the request has an alternative.
+    pub(crate) async fn until_frozen(self) {
+        if !self.has_alternative() {
+            return pending().await;
+        }
         let endpoints = &self.shared.endpoints;
         loop {
             tokio::time::sleep(self.delay).await;
@@ -195,7 +231,7 @@ impl<'a> Liveness<'a> {
         let endpoint = self.shared.endpoints.get(self.index);
         let connections = &endpoint.connections;
         let responds = |channel: AuthChannel| {
-            tokio::time::timeout(CONNECT_TIMEOUT + self.delay, channel.health_check())
+            tokio::time::timeout(RECONNECT_INTERVAL + self.delay, channel.health_check())
         };
         while is_silent() {
             if connections.generation() != suspect {

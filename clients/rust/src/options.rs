@@ -24,7 +24,8 @@ pub struct ClientOptions {
     pub keyspace: String,
     /// Total timeout of a request, including retries. At most one hour.
     pub timeout: Duration,
-    /// How long the first attempt may take before another endpoint is tried.
+    /// How long the first attempt may take before another endpoint is tried too. The first attempt continues
+    /// until `timeout`.
     pub attempt_timeout: Duration,
     /// Whether to retry failed attempts until the timeout. Only safe retries are made. A
     /// write that is refused with `CLOCK_SKEW` is corrected and resent in any case.

@@ -19,9 +19,7 @@ use crate::auth_channel::AuthChannel;
 use crate::client::{Client, Destination, Shared};
 use crate::connections::ConnectionSet;
 use crate::endpoints::Endpoints;
-use crate::limits::{
-    ATTEMPT_GRACE, CONNECT_TIMEOUT, PROBE_CONNECTIONS, RESPONSE_FRESHNESS, RUNG_PROBE_TIMEOUT,
-};
+use crate::limits::{ATTEMPT_GRACE, PROBE_CONNECTIONS, RESPONSE_FRESHNESS, RUNG_PROBE_TIMEOUT};
 use crate::request::{self, Request};
 use crate::route_refresh::refresh_locations;
 use crate::routing::View;
@@ -83,7 +81,7 @@ impl RungProbe {
 
     /// Sends the probe once. `is_connected` is false if the connection may have to be opened first.
     async fn send(&self, channel: AuthChannel, is_connected: bool) -> Verdict {
-        let timeout = if is_connected { self.budget } else { self.budget + CONNECT_TIMEOUT };
+        let timeout = if is_connected { self.budget } else { self.budget + RUNG_PROBE_TIMEOUT };
         let mut call = tonic::Request::new(self.get.clone());
         call.set_timeout(timeout);
         call.metadata_mut().insert(PROBE_HEADER, 1.into());

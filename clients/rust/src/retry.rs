@@ -14,6 +14,7 @@ use crate::error::ServerError;
 use crate::error_priority::is_node_local_error;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX, RENAMES_MAX, RETRY_AFTER_MAX};
+use crate::stalled::is_overdue_failure;
 
 /// What to do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +70,7 @@ impl RetryState {
         match failure {
             Failure::NotSent { .. } | Failure::Lost { .. } => RetryDecision::Retry {
                 pause: if untried { Duration::ZERO } else { backoff(self.failures) },
-                avoid_endpoint: true,
+                avoid_endpoint: !is_overdue_failure(failure),
             },
             Failure::Refused(error) if self.is_expired_id(error, is_generated_id) => {
                 RetryDecision::ReassignId
@@ -198,6 +199,11 @@ pub(crate) fn is_transient(error: &ServerError) -> bool {
             Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Aborted
         ),
     }
+}
+
+/// Whether the failure would be the same at any node and time.
+pub(crate) fn is_conclusive(failure: &Failure) -> bool {
+    matches!(failure, Failure::Refused(error) if !is_transient(error) && !is_node_local_error(error))
 }
 
 /// Whether the range has recorded a final rejection of the request ID. If so, no attempt was or

@@ -19,6 +19,7 @@ use crate::liveness::is_frozen_failure;
 use crate::probe_rounds::is_degraded;
 use crate::request::Request;
 use crate::retry::backoff;
+use crate::stalled::is_overdue_failure;
 
 #[cfg(test)]
 mod tests;
@@ -88,7 +89,7 @@ pub(crate) struct Kept {
 #[derive(Debug, Default)]
 pub(crate) struct RetryGate {
     is_exempt: bool,
-    /// The endpoint, start and timeout of the latest attempt.
+    /// The endpoint, start and hedge delay of the latest attempt.
     index: usize,
     began_ms: u64,
     timeout: Duration,
@@ -114,6 +115,11 @@ impl RetryGate {
     /// Records the start of an attempt at endpoint `index`.
     pub(crate) fn begin(&mut self, index: usize, timeout: Duration, now_ms: u64) {
         (self.index, self.timeout, self.began_ms) = (index, timeout, now_ms);
+    }
+
+    /// Returns to an earlier attempt at endpoint `index`, which has responded first. Its hedge gets no refund.
+    pub(crate) fn resume(&mut self, index: usize) {
+        (self.index, self.has_token) = (index, false);
     }
 
     /// Records that the attempt succeeded.
@@ -144,11 +150,11 @@ impl RetryGate {
         self.since_ms = self.began_ms + elapsed_ms / 4;
         let has_run_out = Duration::from_millis(elapsed_ms) >= self.timeout / 2;
         let is_serving = budget.endpoints[self.index].served_at_ms.load(Relaxed) >= self.since_ms;
+        // An isolated node times out too. As a last resort, a new connection may reach another.
+        let after_timeout = Kept { route: is_serving, connection: is_serving || untried };
         let kept = match failure {
             Failure::Refused(error) => {
                 budget.record_response(self.index, now_ms);
-                // An isolated node times out too. As a last resort, a new connection may reach another.
-                let after_timeout = Kept { route: is_serving, connection: is_serving || untried };
                 match error.reason {
                     Some(Reason::Overloaded) => Some(Kept { route: true, connection: true }),
                     Some(Reason::TimedOut) => Some(after_timeout),
@@ -156,6 +162,7 @@ impl RetryGate {
                     _ => None,
                 }
             }
+            Failure::Lost { .. } if is_overdue_failure(failure) => Some(after_timeout),
             Failure::Lost { timed_out: true, .. } if has_run_out && !is_frozen_failure(failure) => {
                 let connection = budget.has_responded(self.index, self.since_ms);
                 Some(Kept { route: is_serving, connection })

@@ -104,7 +104,7 @@ impl PipelineStream {
     }
 
     /// Sends the request and waits up to `timeout` for its response.
-    pub(crate) async fn call(&self, request: &Request, timeout: Duration) -> CallResult {
+    pub(crate) async fn call(&self, request: Request, timeout: Duration) -> CallResult {
         let (registration, result) = self.callers.register()?;
         let exchange = async {
             let Ok(slot) = self.outgoing.reserve().await else {
@@ -112,7 +112,7 @@ impl PipelineStream {
             };
             slot.send(v1::PipelineRequest {
                 id: registration.id,
-                request: Some(request.clone()),
+                request: Some(request),
                 timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
             });
             result.await.unwrap_or_else(|_| Err(ended()))

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::stream::{self, Stream};
 use quorate_proto::{SELF_CONTAINED_POSITION_PREFIX, v1};
 use quorate_types::{FieldError, RangeId, Revision};
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
+use crate::auth_channel::AuthChannel;
 use crate::client::Client;
 use crate::connections::Generation;
 use crate::endpoints::Visited;
@@ -23,8 +25,8 @@ use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
 use crate::error_priority::{BestFailure, is_node_local_error};
 use crate::failure::Failure;
-use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX, RETRY_AFTER_MAX};
-use crate::liveness::Liveness;
+use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX, RETRY_AFTER_MAX, STREAM_PROBE_DELAY};
+use crate::liveness::{Liveness, frozen_failure, until_silent};
 use crate::response::Entry;
 use crate::retry::is_transient;
 use crate::typed::{TypedValue, typed_value};
@@ -33,6 +35,8 @@ use crate::typed::{TypedValue, typed_value};
 pub const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 /// Another endpoint is tried after a stream is silent for three progress intervals plus this time.
 const IDLE_GRACE: Duration = Duration::from_secs(5);
+/// How often a stream's timeouts can double.
+const STALLS_MAX: u32 = 8;
 
 /// Options for a watch.
 #[derive(Clone, Debug, Default)]
@@ -177,6 +181,13 @@ pub struct Watch {
     /// The endpoint of the stream.
     index: usize,
     generation: Generation,
+    /// A connection to the node of the stream, unless that is in this process.
+    channel: Option<AuthChannel>,
+    /// Completes when that node is silent. It is kept here because callers cancel their waits.
+    silence: Option<Shared<BoxFuture<'static, ()>>>,
+    /// Each stream that falls silent doubles the timeouts, and each later message halves them again. A large
+    /// message on a slow link looks like silence, and must arrive eventually.
+    stalls: u32,
     buffered: VecDeque<WatchEvent>,
     complete: Revision,
     reconnect: Reconnect,
@@ -271,6 +282,9 @@ impl Client {
             stream: None,
             index: 0,
             generation: Generation::default(),
+            channel: None,
+            silence: None,
+            stalls: 0,
             buffered: VecDeque::new(),
             complete: Revision::ZERO,
             reconnect: Reconnect::begin(),
@@ -362,7 +376,10 @@ impl Watch {
             if !is_first && let Failure::Refused(error) = &failure {
                 self.interruption = Some(ClientError::Server(error.clone()));
             }
-            self.stream = None;
+            if !is_first && matches!(failure, Failure::Lost { timed_out: true, .. }) {
+                self.stalls = (self.stalls + 1).min(STALLS_MAX);
+            }
+            (self.stream, self.channel, self.silence) = (None, None, None);
             self.reconnect.attempts += 1;
             self.reconnect.best_failure.record(&failure);
             let endpoints = &self.client.shared.endpoints;
@@ -401,7 +418,7 @@ impl Watch {
     async fn attempt(&mut self, timeout: Option<Duration>) -> Result<v1::WatchResponse, Failure> {
         let remaining =
             timeout.map(|timeout| timeout.saturating_sub(self.reconnect.since.elapsed()));
-        let idle_timeout = self.options.idle_timeout();
+        let idle_timeout = self.options.idle_timeout().saturating_mul(1_u32 << self.stalls);
         let wait_max = remaining.map_or(idle_timeout, |remaining| remaining.min(idle_timeout));
         let silent = |_| Failure::Lost {
             problem: format!("no message within {wait_max:?}"),
@@ -411,8 +428,18 @@ impl Watch {
         let is_opening = self.stream.is_none();
         if is_opening {
             self.index = self.client.pick_any(self.reconnect.visited);
-            self.generation = shared.endpoints.get(self.index).connections.generation();
+            let endpoint = shared.endpoints.get(self.index);
+            self.generation = endpoint.connections.generation();
+            self.channel = endpoint.connections.is_replaceable().then(|| endpoint.channel());
         }
+        let silence = self.channel.as_ref().filter(|_| !is_opening).map(|channel| {
+            let timeout = STREAM_PROBE_DELAY * (1_u32 << self.stalls);
+            let start = || {
+                let (shared, channel) = (shared.clone(), channel.clone());
+                until_silent(shared, self.index, self.generation, channel, timeout).boxed().shared()
+            };
+            self.silence.get_or_insert_with(start).clone()
+        });
         let liveness = Liveness::new(&shared, self.index, self.reconnect.visited, wait_max)
             .with_new_connections(true);
         let next = async {
@@ -437,8 +464,14 @@ impl Watch {
             }
         };
         let next = async { tokio::time::timeout(wait_max, next).await.map_err(silent)? };
-        // On an open stream silence is normal; HTTP/2 keep-alives detect a frozen endpoint there.
-        if is_opening { liveness.monitor(next).await } else { next.await }
+        let Some(silence) = silence else {
+            return if is_opening { liveness.monitor(next).await } else { next.await };
+        };
+        tokio::select! {
+            biased;
+            message = next => message,
+            () = silence => Err(frozen_failure()),
+        }
     }
 
     fn request(&self) -> v1::WatchRequest {
@@ -463,6 +496,9 @@ impl Watch {
 
     fn on_message(&mut self, message: v1::WatchResponse, is_first: bool) -> WatchBatch {
         self.client.shared.endpoints.mark_healthy(self.index);
+        if !is_first && self.stalls > 0 {
+            (self.stalls, self.silence) = (self.stalls - 1, None);
+        }
         let is_self_contained = |position: &v1::WatchPosition| {
             let key = position.key.as_ref();
             key.is_some_and(|key| key.starts_with(SELF_CONTAINED_POSITION_PREFIX))

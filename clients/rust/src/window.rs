@@ -28,7 +28,7 @@ const CONGESTION_TIME: Duration = Duration::from_secs(5);
 /// The window keeps unused slots for as many requests as it has served in this time. A steady load so outlasts an
 /// election without waiting, but a burst starts slowly.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
-/// Without congestion, a request waits for at most its timeout divided by this.
+/// Without congestion, the window doubles when a request has waited for its timeout divided by this.
 const DELAYS_PER_TIMEOUT: u32 = 4;
 /// How often a request looks for an unused slot in the second half of its timeout.
 const LATE_CHECKS: u32 = 4;
@@ -46,6 +46,8 @@ struct State {
     /// The permits of `slots`, used or not. Those beyond `size` are removed once they are released.
     permits: usize,
     congested_at: Option<Instant>,
+    responded_at: Option<Instant>,
+    doubled_at: Option<Instant>,
     /// The responses since `counted_from`.
     responses: u32,
     counted_from: Instant,
@@ -79,6 +81,8 @@ impl Default for Window {
             size: SIZE_INITIAL as f64,
             permits: SIZE_INITIAL,
             congested_at: None,
+            responded_at: None,
+            doubled_at: None,
             responses: 0,
             counted_from: Instant::now(),
         };
@@ -98,10 +102,11 @@ impl Window {
     pub(crate) async fn enter(&self, request_timeout: Duration) -> Slot<'_> {
         let in_order = async {
             let mut acquire = pin!(self.slots.acquire());
-            if let Ok(permit) = timeout(request_timeout / DELAYS_PER_TIMEOUT, &mut acquire).await {
+            let delay = request_timeout / DELAYS_PER_TIMEOUT;
+            if let Ok(permit) = timeout(delay, &mut acquire).await {
                 return permit;
             }
-            self.open_unless_congested();
+            self.double_if_responsive(delay);
             acquire.await
         };
         if let Ok(Ok(permit)) = timeout(request_timeout / 2, in_order).await {
@@ -119,6 +124,7 @@ impl Window {
     pub(crate) fn record_response(&self, is_congested: bool) {
         let mut state = self.state.lock();
         state.responses = state.responses.saturating_add(1);
+        state.responded_at = Some(Instant::now());
         let step = if is_congested {
             state.congested_at = Some(Instant::now());
             // Removing unused slots one by one would slow down no request.
@@ -152,12 +158,15 @@ impl Window {
         }
     }
 
-    /// Responses that are slow for another reason than CPU time would grow the window too slowly.
-    fn open_unless_congested(&self) {
-        let mut state = self.state.lock();
-        if !state.is_congested() {
-            self.resize(&mut state, PIPELINE_IN_FLIGHT_MAX as f64);
-            (state.responses, state.counted_from) = (0, Instant::now());
+    /// Responses that are slow for another reason than CPU time would grow the window too slowly, so it doubles, once
+    /// per `period`. It needs a response in that time: a stalled node reports no congestion, but has no capacity.
+    fn double_if_responsive(&self, period: Duration) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < period);
+        if is_recent(state.responded_at) && !is_recent(state.doubled_at) && !state.is_congested() {
+            let size = state.size * 2.0;
+            self.resize(&mut state, size);
+            (state.responses, state.counted_from, state.doubled_at) = (0, now, Some(now));
         }
     }
 

@@ -1,5 +1,5 @@
-// Retry policy: the endpoint and timeout of each attempt, whether to retry, and which error to report. This module does
-// no I/O.
+// Retry policy: the endpoint and hedge delay of each attempt, whether to retry, and which error to report. This module
+// does no I/O.
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
 // eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
@@ -10,7 +10,7 @@ import { hasIncrements } from "./changes.js";
 import { Detours } from "./detours.js";
 import type { Endpoints } from "./endpoints.js";
 import { type Effect, abortError, invalid, QuorateError, type RequestId } from "./errors.js";
-import { clusterTimeOf, effectOf, type Failure, isNodeSpecific, moreInformative } from "./failures.js";
+import { clusterTimeOf, effectOf, type Failure, isNodeSpecific, isOverdue, moreInformative } from "./failures.js";
 import type { Target } from "./liveness.js";
 import {
   type Change,
@@ -19,6 +19,7 @@ import {
   Level,
   type Receipt,
   RequestIdSchema,
+  type Rung,
   TxnRequestSchema,
 } from "./proto/quorate/v1/kv_pb.js";
 import { Identity } from "./request-ids.js";
@@ -28,7 +29,10 @@ import { type Destination, Router } from "./routing.js";
 const TIMEOUT_MAX_MS = 3_600_000;
 /** The server's message size limit. It fits a value of the maximum size, its key and the other fields. */
 export const MESSAGE_MAX_BYTES = 24 << 20;
-/** The timeout of the first attempt. It doubles after each timeout or OVERLOADED error. */
+/**
+ * The time after which the first attempt is hedged with another. It doubles after each hedge, timeout or OVERLOADED
+ * error. An attempt itself lasts until the request's deadline.
+ */
 const ATTEMPT_MS = 1000;
 /** The upper bound on a retry delay suggested by a server. */
 export const RETRY_AFTER_MS_MAX = 2000;
@@ -95,6 +99,12 @@ export class RetryState {
   #correctedAfter = 0;
   /** Whether an attempt may have been applied and no later response has ruled that out. */
   #maybeApplied = false;
+  /** Whether such an attempt has ended. Otherwise all are stalled, and their responses can still rule that out. */
+  #hasUncertainFailure = false;
+  /** The number of stalled attempts in flight. */
+  #stalled = 0;
+  /** Whether the deadline leaves no time for another attempt. */
+  #isExhausted = false;
   #bestFailure: Failure | undefined;
   /** The request ID, if it was allocated here and must be released. */
   #ownId: RequestId | undefined;
@@ -112,14 +122,18 @@ export class RetryState {
     this.#isWrite = "requestId" in method.input.field && !isReadOnlyTransaction(request);
     this.isIdempotent = !hasIncrements(this.#request.change);
     this.#started = this.#firstTriedAt = clock();
+    const { consistency } = this.#request;
+    if (!this.#isWrite && timeout > ATTEMPT_MS && consistency !== undefined && consistency.rungs.length > 1) {
+      this.#request.consistency = { ...consistency, rungs: withSharedTime(consistency.rungs) };
+    }
     this.#serialize();
   }
 
-  /** Returns the endpoint and timeout in milliseconds for the next attempt. Throws if the deadline has passed. */
+  /** Returns the endpoint and hedge delay in milliseconds for the next attempt. Throws after the deadline. */
   begin(): { index: number; timeout: number } {
     const left = this.#left();
     // Neither the first attempt nor the corrected one needs a minimum of time.
-    if (this.#attempts > this.#correctedAfter && left < RETRY_MS_MIN) throw this.#error();
+    if (this.#isExhausted || (this.#attempts > this.#correctedAfter && left < RETRY_MS_MIN)) throw this.#error();
     const isEventual = this.shared.eventualKeyspaces.has(this.#request.keyspace ?? "");
     this.#to = this.shared.router.pick(this.#request, isEventual, this.#visited);
     const detour = this.shared.detours.around(this.#to.index, this.#visited);
@@ -130,7 +144,7 @@ export class RetryState {
     const { index } = this.#to;
     this.#visited.add(index);
     this.#attempts++;
-    if (this.#isWrite && this.#maybeApplied) this.#serialize();
+    if (this.#isWrite && this.#attempts > 1) this.#serialize();
     // No attempt can follow one that times out.
     const limit = this.isIdempotent ? ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16) : left;
     const timeout = Math.max(1, Math.min(left, limit));
@@ -155,8 +169,15 @@ export class RetryState {
     return this.#gate.failed(failure, this.#visited.size < endpoints.count, this.clock());
   }
 
-  /** Returns the milliseconds to wait before calling this again, or 0 if `begin` may follow. */
+  /**
+   * Returns the milliseconds to wait before calling this again, or 0 if `begin` may follow. A request has at most as
+   * many attempts in flight as there are endpoints, or two, because they may share one slow link.
+   */
   budgetDelay(): number {
+    if (this.#stalled > 0) {
+      const isFull = this.#stalled >= Math.max(2, this.shared.endpoints.count);
+      if (isFull || this.#isExhausted || this.#left() < RETRY_MS_MIN) return RETRY_MS_MIN;
+    }
     return this.#gate.delay(this.#left(), this.clock());
   }
 
@@ -166,19 +187,21 @@ export class RetryState {
    */
   failed(failure: Failure, kept?: Kept): number {
     if (this.#correctTime(failure)) return 0;
+    if (failure.isStalled) this.#stalled++;
+    else this.#hasUncertainFailure ||= effectOf(failure) !== "none";
     const { endpoints } = this.shared;
     const { rejection } = failure;
     const hasUntried = this.#visited.size < endpoints.count;
     const delay = this.#retryDelay(failure, hasUntried);
     const needsNewId = delay === undefined && this.#canReassignId(failure);
     if (this.#ownId !== undefined && (needsNewId || isReusedId(failure))) this.shared.identity.retire(this.#ownId);
-    if (delay === undefined && rejection?.effect === "none" && DECIDED.has(rejection.reason)) {
+    if (delay === undefined && isDecided(failure)) {
       this.#maybeApplied = false;
     } else if (!needsNewId) {
       this.#maybeApplied ||= effectOf(failure) !== "none";
     }
     if (delay !== undefined && !kept?.route) {
-      const isNodeFault = rejection === undefined || NODE_FAULTS.has(rejection.reason);
+      const isNodeFault = rejection === undefined ? !isOverdue(failure) : NODE_FAULTS.has(rejection.reason);
       this.shared.router.failed(this.#to, isNodeFault);
       if (isNodeFault) this.shared.markFailed(this.#to.index);
     }
@@ -201,8 +224,32 @@ export class RetryState {
       return 0;
     }
     if (this.#maybeApplied && !this.isIdempotent) throw this.#error(failure);
-    if (delay === undefined || (delay > 0 && delay + RETRY_MS_MIN >= this.#left())) throw this.#error(failure);
-    return jittered(delay);
+    if (delay === undefined) throw this.#error(failure);
+    if (delay === 0 || delay + RETRY_MS_MIN < this.#left()) return jittered(delay);
+    if (this.#stalled === 0) throw this.#error(failure);
+    this.#isExhausted = true;
+    return 0;
+  }
+
+  /**
+   * Records that a stalled attempt has failed. Throws the final error if no retry can change that. `isSending` tells
+   * whether an attempt is in flight that has not stalled.
+   */
+  failedLate(failure: Failure, isSending: boolean): void {
+    this.#stalled--;
+    this.#hasUncertainFailure ||= effectOf(failure) !== "none";
+    this.#maybeApplied = this.#hasUncertainFailure || this.#stalled > 0;
+    this.#bestFailure = moreInformative(this.#bestFailure, failure);
+    if (failure.rejection === undefined || failure.rejection.isRetryable || isNodeSpecific(failure)) return;
+    if (this.#ownId !== undefined && isReusedId(failure)) this.shared.identity.retire(this.#ownId);
+    this.#maybeApplied = (this.#maybeApplied || isSending) && !isDecided(failure);
+    throw this.#error(failure);
+  }
+
+  /** Returns to a stalled attempt that has succeeded. `succeeded` must follow. */
+  resume(to: Destination): void {
+    this.#to = to;
+    this.#gate.resume(to.index);
   }
 
   /** Updates the shared state from a successful response. Returns its destination if routes should be refreshed. */
@@ -319,6 +366,20 @@ export class RetryState {
     const waited = this.clock() - this.#started;
     return noResponse(this.#bestFailure?.problem ?? "timed out", waited, this.shared.endpoints, this.#outcome(last));
   }
+}
+
+/**
+ * Gives each rung of a read that has no budget, except the last, half of what is left of the first hedge delay. The
+ * server would share the whole timeout, and fall back late.
+ */
+function withSharedTime(rungs: readonly Rung[]): Rung[] {
+  let share = ATTEMPT_MS;
+  return rungs.map((rung, at) => (rung.budgetMs || at === rungs.length - 1 ? rung : { ...rung, budgetMs: (share >>= 1) }));
+}
+
+/** Whether no attempt of the request was or will be applied. */
+function isDecided({ rejection }: Failure): boolean {
+  return rejection?.effect === "none" && DECIDED.has(rejection.reason);
 }
 
 function isReadOnlyTransaction(request: Message): boolean {

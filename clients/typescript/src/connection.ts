@@ -1,5 +1,6 @@
 // One connection to an endpoint: a gRPC channel that shares its socket with no other, and closes when it is unused.
-import type { Socket } from "node:net";
+import { isIP, type Socket } from "node:net";
+import type { ConnectionOptions } from "node:tls";
 import { ChannelCredentials, Client, connectivityState } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
 import { ADDRESS_SOURCE, type Name, SCHEME } from "./resolver.js";
@@ -16,9 +17,9 @@ const CHANNEL_OPTIONS = {
   "grpc.max_receive_message_length": MESSAGE_MAX_BYTES,
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 500,
-  // A frozen or partitioned server is detected after the sum of these two.
-  "grpc.keepalive_time_ms": 1000,
-  "grpc.keepalive_timeout_ms": 1000,
+  // A ping waits behind the data that was sent before it, so pings only clean up; health checks detect a frozen endpoint.
+  "grpc.keepalive_time_ms": 10_000,
+  "grpc.keepalive_timeout_ms": 60_000,
 };
 
 /** A reference-counted connection, opened by its first call. Its creator has the first reference. */
@@ -74,6 +75,9 @@ function observeSockets(credentials: ChannelCredentials, report: (socket: Socket
   const observed = Object.create(credentials) as ChannelCredentials;
   observed._createSecureConnector = (...parameters) => {
     const connector = credentials._createSecureConnector(...parameters);
+    // gRPC sends any host as the server's name, but TLS forbids an address there. The certificate is still checked.
+    const { connectionOptions: tls } = connector as { connectionOptions?: ConnectionOptions };
+    if (tls?.servername !== undefined && isIP(tls.servername) !== 0) delete tls.servername;
     const connect = connector.connect.bind(connector);
     connector.connect = (socket) => {
       report(socket);

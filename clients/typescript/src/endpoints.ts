@@ -62,7 +62,12 @@ export class Endpoints {
 
   /** Whether the endpoint has responded to any request in the last `period` milliseconds. */
   respondedWithin(index: number, period: number): boolean {
-    return this.clock() - this.#respondedAt[index] < period;
+    return this.silence(index) < period;
+  }
+
+  /** The milliseconds since the endpoint's last response; infinite if it has failed since. */
+  silence(index: number): number {
+    return this.clock() - this.#respondedAt[index];
   }
 
   /** The endpoints that are not among `visited`. */

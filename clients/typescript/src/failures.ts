@@ -113,8 +113,15 @@ export interface Failure {
   isSent: boolean;
   /** Whether the attempt might have succeeded with more time. */
   isTimeout: boolean;
-  /** Whether it was abandoned because its endpoint did not respond to a health check. */
+  /** Whether its endpoint did not respond to a health check. */
   isFrozen?: boolean;
+  /** Whether it is still in flight: it is overdue, or its endpoint seems frozen. */
+  isStalled?: boolean;
+}
+
+/** Whether the attempt has merely outlasted its hedge delay. */
+export function isOverdue(failure: Failure): boolean {
+  return failure.isStalled === true && !failure.isFrozen;
 }
 
 /** The effect of this attempt alone on the data. */

@@ -11,10 +11,9 @@ import {
 } from "@bufbuild/protobuf";
 import { type ServiceError, status } from "@grpc/grpc-js";
 import { RetryState, SharedState } from "./attempts.js";
-import type { Connection } from "./connection.js";
 import { isDegraded } from "./detours.js";
 import { Endpoints } from "./endpoints.js";
-import { type Failure, needsNewConnection, readFailure } from "./failures.js";
+import { needsNewConnection, readFailure } from "./failures.js";
 import { FROZEN, Liveness, probeDelay } from "./liveness.js";
 import type { Settings } from "./options.js";
 import { Prober } from "./prober.js";
@@ -22,6 +21,7 @@ import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
 import { RangesRequestSchema, RangesResponseSchema, StatusResponseSchema } from "./proto/topology_pb.js";
 import { type Destination, REFRESH_TIMEOUT_MS } from "./routing.js";
 import { SingleValues } from "./siblings.js";
+import { OVERDUE, type Result, StalledAttempts } from "./stalled.js";
 import { Transport } from "./transport.js";
 
 export type RpcResponse<O extends DescMessage> = MessageShape<O> & { receipt?: Receipt };
@@ -51,31 +51,31 @@ export class Link {
   ): Promise<RpcResponse<O>> {
     const message = create(method.input, request);
     const retry = new RetryState(this.shared, method, message, timeout);
+    const stalled = new StalledAttempts<RpcResponse<O>>(retry);
+    // If the signal interrupts a delay, the loop condition ends the request.
+    const wait = (delay: number) => stalled.race(pause(delay, undefined, { signal }).catch(() => undefined), false);
     try {
       while (!this.transport.isEnded(signal)) {
         const delay = retry.budgetDelay();
-        if (delay > 0) {
-          await pause(delay, undefined, { signal }).catch(() => {});
-          continue;
+        let result = await (delay > 0 ? wait(delay) : this.#attempt(method, retry, stalled, signal));
+        if (result !== undefined && "failure" in result) {
+          const { failure, connection } = result;
+          if (this.transport.isEnded(signal)) throw retry.abortError(signal, failure);
+          const kept = retry.assess(failure);
+          if (connection && needsNewConnection(failure) && !kept.connection) this.transport.replace(connection);
+          result = await wait(retry.failed(failure, kept));
+          if (result === undefined) await this.transport.awaitReplacement(probeDelay(retry.target().left));
         }
-        const result = await this.#attempt(method, retry, signal);
-        if ("response" in result) {
-          const { receipt } = result.response;
-          const to = retry.succeeded(receipt);
-          if (to?.keyspace !== undefined) this.#refreshRoutes(to.keyspace, to.index);
-          if (receipt !== undefined && isDegraded(receipt)) this.#findDetour(message, retry.destination);
-          return result.response;
-        }
-        const { failure, connection } = result;
-        if (this.transport.isEnded(signal)) throw retry.abortError(signal, failure);
-        const kept = retry.assess(failure);
-        if (connection && needsNewConnection(failure) && !kept.connection) this.transport.replace(connection);
-        // If the signal interrupts the delay, the loop condition ends the request.
-        await pause(retry.failed(failure, kept), undefined, { signal }).catch(() => {});
-        await this.transport.awaitReplacement(probeDelay(retry.target().left));
+        if (result === undefined) continue;
+        const { receipt } = result.response;
+        const to = retry.succeeded(receipt);
+        if (to?.keyspace !== undefined) this.#refreshRoutes(to.keyspace, to.index);
+        if (receipt !== undefined && isDegraded(receipt)) this.#findDetour(message, retry.destination);
+        return result.response;
       }
       throw retry.abortError(signal);
     } finally {
+      stalled.cancel();
       retry.close();
     }
   }
@@ -118,11 +118,13 @@ export class Link {
     return transport.call(transport.connection(index), method, request, REFRESH_TIMEOUT_MS).response;
   }
 
+  /** Sends an attempt, and returns the first response to any attempt, or why this one has failed or stalled. */
   async #attempt<O extends DescMessage>(
     method: DescMethodUnary<DescMessage, O>,
     retry: RetryState,
+    stalled: StalledAttempts<RpcResponse<O>>,
     signal: AbortSignal | undefined,
-  ): Promise<{ response: RpcResponse<O> } | { failure: Failure; connection?: Connection }> {
+  ): Promise<Result<RpcResponse<O>>> {
     const { transport, shared } = this;
     const { index, timeout } = retry.begin();
     const { avoided } = retry.destination;
@@ -133,15 +135,31 @@ export class Link {
     }
     const target = retry.target();
     const connection = transport.connection(index);
+    const to = retry.destination;
+    const call = transport.call(connection, method, retry.bytes, Math.max(1, target.left), signal);
+    const result = call.response.then(
+      (response) => ({ response: response as RpcResponse<O> }),
+      (error: ServiceError) => ({ failure: readFailure(error), connection }),
+    );
+    if (!retry.isIdempotent) return result;
     let liveness: Liveness | undefined;
+    let timer: NodeJS.Timeout | undefined;
+    const first = new Promise<Result<RpcResponse<O>>>((resolve) => {
+      void result.then(resolve);
+      const stall = (failure = OVERDUE) => resolve({ failure: { ...failure, isStalled: true }, connection });
+      liveness = new Liveness(transport, shared, target, connection, () => stall(FROZEN));
+      timer = setTimeout(stall, timeout);
+    });
+    let isStalled = false;
     try {
-      const call = transport.call(connection, method, retry.bytes, Math.max(1, Math.min(timeout, target.left)), signal);
-      if (retry.isIdempotent) liveness = new Liveness(transport, shared, target, connection, call.cancel);
-      return { response: (await call.response) as RpcResponse<O> };
-    } catch (error) {
-      return { failure: liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError), connection };
+      const ended = await stalled.race(first, true);
+      isStalled = "failure" in ended && ended.failure.isStalled === true;
+      return ended;
     } finally {
       liveness?.stop();
+      clearTimeout(timer);
+      if (isStalled) stalled.add({ to, result, cancel: call.cancel });
+      else call.cancel();
     }
   }
 }

@@ -1,6 +1,6 @@
 // Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a request's timeout.
 // An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The client sends
-// the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if it stays
+// the endpoint a health check, which a running node answers at once, and leaves the endpoint only if it stays
 // silent while another endpoint answers one. If there is only one endpoint, a new connection to it counts
 // as another: a load balancer or a DNS name may lead it to a different node.
 import type { SharedState } from "./attempts.js";
@@ -17,13 +17,18 @@ const PROBE_DELAY_MS_MIN = 10;
 const PROBE_DELAY_MS_MAX = 250;
 /** A request that cannot be retried is preceded by a health check, unless its endpoint responded within this time. */
 const RESPONSE_FRESHNESS_MS = 1000;
+/**
+ * Both the silence after which an open watch sends its endpoint a health check, and the time for the response. The
+ * second doubles while the watch's streams stall.
+ */
+const STREAM_PROBE_DELAY_MS = 1000;
 
 /** The probe delay of a request that has `left` milliseconds of its timeout. */
 export function probeDelay(left: number): number {
   return Math.max(PROBE_DELAY_MS_MIN, Math.min(left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
 }
 
-/** The failure of an attempt that was abandoned. */
+/** The failure of an attempt whose endpoint seems frozen. */
 export const FROZEN: Failure = {
   problem: "the endpoint did not respond to a health check",
   isSent: true,
@@ -38,6 +43,55 @@ export interface Target {
   alternatives: readonly number[];
   /** What remains of the request's timeout, in milliseconds. */
   left: number;
+}
+
+/** Monitors the node of an open stream until `stop`, and calls `abandon` if it leaves a health check unanswered. */
+export class StreamMonitor {
+  isFrozen = false;
+  #timer: NodeJS.Timeout;
+  #probe: { cancel(): void } | undefined;
+
+  /** Each of the `stalls` doubles the time for a response. */
+  constructor(
+    private readonly transport: Transport,
+    private readonly shared: SharedState,
+    private readonly index: number,
+    private readonly connection: Connection,
+    private readonly stalls: number,
+    private readonly abandon: () => void,
+  ) {
+    this.#timer = setTimeout(() => this.#check(), STREAM_PROBE_DELAY_MS);
+  }
+
+  stop(): void {
+    clearTimeout(this.#timer);
+    this.#probe?.cancel();
+    this.#probe = undefined;
+  }
+
+  /** Waits if the connection has responded lately, to any request. Otherwise sends a health check, or gives up on one. */
+  #check(): void {
+    const { transport, shared, index, connection } = this;
+    if (transport.isEnded() || connection.isClosed) return;
+    const isLate = this.#probe !== undefined;
+    const silence = transport.isCurrent(index, connection) ? shared.endpoints.silence(index) : Infinity;
+    if (silence < STREAM_PROBE_DELAY_MS) return this.#wait(STREAM_PROBE_DELAY_MS - silence);
+    if (isLate) {
+      this.isFrozen = true;
+      return this.abandon();
+    }
+    this.#wait(STREAM_PROBE_DELAY_MS * 2 ** this.stalls);
+    const probe = (this.#probe = transport.probe(connection, (hasResponded) => {
+      if (!hasResponded || this.#probe !== probe) return;
+      if (transport.isCurrent(index, connection)) shared.noteResponse(index);
+      this.#wait(STREAM_PROBE_DELAY_MS);
+    }));
+  }
+
+  #wait(delay: number): void {
+    this.stop();
+    this.#timer = setTimeout(() => this.#check(), delay);
+  }
 }
 
 /** Monitors the endpoint of one attempt until `stop`, and calls `abandon` if it is frozen. */

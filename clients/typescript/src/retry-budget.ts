@@ -6,7 +6,7 @@
 import { isMessage, type Message } from "@bufbuild/protobuf";
 import { backoff, jittered, RETRY_MS_MIN } from "./backoff.js";
 import { isDegraded } from "./detours.js";
-import type { Failure } from "./failures.js";
+import { type Failure, isOverdue } from "./failures.js";
 import {
   CompareAndSetRequestSchema,
   Copies,
@@ -83,6 +83,12 @@ export class RetryGate {
     this.#attempt = { index, timeout, began: now };
   }
 
+  /** Returns to an earlier attempt, which has responded first. Its hedge gets no refund. */
+  resume(index: number): void {
+    this.#attempt = { ...this.#attempt, index };
+    this.#hasToken = false;
+  }
+
   /** Records that the attempt succeeded. */
   succeeded(receipt: Receipt | undefined, now: number): void {
     const { index } = this.#attempt;
@@ -104,7 +110,7 @@ export class RetryGate {
     let kept: Kept | undefined;
     if (reason === "OVERLOADED") {
       kept = { route: true, connection: true };
-    } else if (reason === "TIMED_OUT" || (reason === "HOLDERS_MISSING" && hasRunOut)) {
+    } else if (isOverdue(failure) || reason === "TIMED_OUT" || (reason === "HOLDERS_MISSING" && hasRunOut)) {
       // An isolated node times out too. As a last resort, a new connection may reach another.
       kept = { route: isServing, connection: isServing || hasUntried };
     } else if (failure.isTimeout && failure.isSent && hasRunOut && !failure.isFrozen) {

@@ -9,13 +9,15 @@ import { readTyped, type Typed } from "./changes.js";
 import type { Connection } from "./connection.js";
 import { abortError, QuorateError } from "./errors.js";
 import { type Failure, isNodeSpecific, needsNewConnection, readFailure, moreInformative } from "./failures.js";
-import { FROZEN, Liveness, probeDelay } from "./liveness.js";
+import { FROZEN, Liveness, probeDelay, StreamMonitor } from "./liveness.js";
 import * as wire from "./proto/quorate/v1/watch_pb.js";
 import { type Data, data } from "./values.js";
 import type { Transport } from "./transport.js";
 
 /** A stream without messages for this long is considered broken. The server reports progress every 5 s. */
 const IDLE_MS_MAX = 20_000;
+/** How often a stream's timeouts can double. */
+const STALLS_MAX = 8;
 
 /** A watch's position in one range. */
 export interface WatchPosition {
@@ -94,6 +96,12 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   #messages: AsyncIterator<Message> | undefined;
   #positions: readonly WatchPosition[] = [];
   #isClosed = false;
+  #index = 0;
+  /**
+   * Each stream that falls silent doubles the timeouts, and each later message halves them again. A large message on a
+   * slow link looks like silence, and must arrive eventually.
+   */
+  #stalls = 0;
 
   private constructor(
     private readonly transport: Transport,
@@ -197,7 +205,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     this.#state.resetRetries();
     while (!this.#isClosed) {
       if (this.transport.isEnded(this.signal)) throw abortError(this.signal);
-      const failure = await this.#read(Math.min(IDLE_MS_MAX, timeout));
+      const failure = await this.#read(Math.min(IDLE_MS_MAX * 2 ** this.#stalls, timeout));
       if (Array.isArray(failure)) return failure;
       this.#messages = undefined;
       this.#cancel();
@@ -211,15 +219,20 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
 
   /** Returns the events of the stream's next message, or the failure. */
   async #read(idleMax: number): Promise<WatchEvent[] | Failure> {
-    // After the first message, HTTP/2 keep-alives detect a frozen endpoint.
-    let liveness: Liveness | undefined;
+    const { transport } = this;
+    const { shared } = this.#state;
+    const isOpen = this.#messages !== undefined;
+    let liveness: Liveness | StreamMonitor;
     if (this.#messages === undefined) {
       const { index, request } = this.#state.begin();
-      const connection = (this.#connection = this.transport.connection(index));
-      this.#stream = this.transport.stream(connection, wire.Watch.method.watch, request);
+      this.#index = index;
+      const connection = (this.#connection = transport.connection(index));
+      this.#stream = transport.stream(connection, wire.Watch.method.watch, request);
       this.#messages = this.#stream[Symbol.asyncIterator]();
       const target = { index, alternatives: this.#state.alternatives(), left: idleMax };
-      liveness = new Liveness(this.transport, this.#state.shared, target, connection, this.#cancel);
+      liveness = new Liveness(transport, shared, target, connection, this.#cancel);
+    } else {
+      liveness = new StreamMonitor(transport, shared, this.#index, this.#connection!, this.#stalls, this.#cancel);
     }
     let isIdle = false;
     const timer = setTimeout(() => {
@@ -228,15 +241,17 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     }, idleMax);
     try {
       const next = await this.#messages.next();
-      if (!next.done) return this.#state.recordMessage(next.value);
-      return { problem: "the stream ended", isSent: true, isTimeout: false };
+      if (next.done) return { problem: "the stream ended", isSent: true, isTimeout: false };
+      if (isOpen && this.#stalls > 0) this.#stalls--;
+      return this.#state.recordMessage(next.value);
     } catch (error) {
-      if (liveness?.isFrozen) return FROZEN;
+      if (isOpen && (isIdle || liveness.isFrozen)) this.#stalls = Math.min(this.#stalls + 1, STALLS_MAX);
+      if (liveness.isFrozen) return FROZEN;
       const problem = `no message within ${idleMax / 1000} s`;
       return isIdle ? { problem, isSent: true, isTimeout: true } : readFailure(error as ServiceError);
     } finally {
       clearTimeout(timer);
-      liveness?.stop();
+      liveness.stop();
     }
   }
 }

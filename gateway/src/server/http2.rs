@@ -44,7 +44,7 @@ const BATCH_BYTES: usize = 128 << 10;
 const CANCELLED_CALLS_MAX: usize = BATCH_BYTES / 16;
 /// Interval between keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// A connection is closed if nothing arrives for this long after a ping.
+/// A connection is closed if no data moves for this long after a ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Serves calls until the connection closes. Once `stopping` changes, it accepts no further ones.
@@ -117,14 +117,15 @@ async fn accept_calls(
     .await
 }
 
-/// Pings the client until it stops responding. On a slow link, any data counts as a response.
+/// Pings the client until it stops responding. On a slow link, a ping waits behind data, so progress in either
+/// direction counts as a response.
 async fn wait_until_silent(mut pings: PingPong, quota: &ReadQuota) {
     loop {
         tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-        quota.take_has_read();
+        quota.take_has_progressed();
         let mut pong = pin!(pings.ping(Ping::opaque()));
         while timeout(KEEPALIVE_TIMEOUT, &mut pong).await.is_err() {
-            if !quota.take_has_read() {
+            if !quota.take_has_progressed() {
                 return;
             }
         }

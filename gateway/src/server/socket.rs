@@ -16,12 +16,17 @@ use crate::server::connections::ConnectionState;
 #[derive(Debug)]
 pub(super) struct ReadQuota {
     bytes: AtomicUsize,
-    has_read: AtomicBool,
+    has_progressed: AtomicBool,
+    is_write_blocked: AtomicBool,
 }
 
 impl ReadQuota {
     pub(super) fn unlimited() -> ReadQuota {
-        ReadQuota { bytes: AtomicUsize::new(usize::MAX), has_read: AtomicBool::new(false) }
+        ReadQuota {
+            bytes: AtomicUsize::new(usize::MAX),
+            has_progressed: AtomicBool::new(false),
+            is_write_blocked: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn set(&self, bytes: usize) {
@@ -33,14 +38,21 @@ impl ReadQuota {
         self.bytes.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether anything was read since the last call.
-    pub(super) fn take_has_read(&self) -> bool {
-        self.has_read.swap(false, Ordering::Relaxed)
+    /// Whether the client has sent or received anything since the last call.
+    pub(super) fn take_has_progressed(&self) -> bool {
+        self.has_progressed.swap(false, Ordering::Relaxed)
+    }
+
+    /// The kernel accepts a write whether or not the client is there, but only the client can drain a full buffer.
+    fn record_write(&self, is_blocked: bool) {
+        if self.is_write_blocked.swap(is_blocked, Ordering::Relaxed) && !is_blocked {
+            self.has_progressed.store(true, Ordering::Relaxed);
+        }
     }
 
     fn consume(&self, bytes: usize) {
         self.set(self.bytes.load(Ordering::Relaxed).saturating_sub(bytes));
-        self.has_read.store(true, Ordering::Relaxed);
+        self.has_progressed.store(true, Ordering::Relaxed);
     }
 }
 
@@ -85,6 +97,7 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.tcp).poll_write_vectored(task, slices);
+        self.quota.record_write(written.is_pending());
         match written {
             Poll::Ready(_) => self.state.record_write(),
             // A connection that waits to write may have stopped reading.

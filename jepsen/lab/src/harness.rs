@@ -43,7 +43,7 @@ impl Harness for LabHarness {
         let options = ClientOptions {
             endpoints: indexes.map(|at| self.endpoints[at].clone()).collect(),
             keyspace: KEYSPACE.to_owned(),
-            timeout: CALL_TIMEOUT,
+            timeout: if self.retries { CALL_TIMEOUT } else { ATTEMPT_TIMEOUT },
             attempt_timeout: ATTEMPT_TIMEOUT,
             retries: self.retries,
             ..ClientOptions::default()

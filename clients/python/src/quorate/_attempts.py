@@ -1,5 +1,5 @@
-"""Retry policy: the endpoint and timeout of each attempt, whether to retry, and which error to report. This
-module does no I/O.
+"""Retry policy: the endpoint and hedge delay of each attempt, whether to retry, and which error to report.
+This module does no I/O.
 
 Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
 eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
@@ -24,7 +24,8 @@ from ._routing import Attempt, Router
 TIMEOUT_MAX_SECONDS = 3600.0
 # The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 MESSAGE_MAX_BYTES = 24 << 20
-# The timeout of the first attempt. It doubles after each timeout or OVERLOADED error.
+# The time after which the first attempt is hedged with another. It doubles after each hedge, timeout or
+# OVERLOADED error. An attempt itself lasts until the request's deadline.
 ATTEMPT_SECONDS = 1.0
 # The upper bound on a retry delay suggested by a server.
 RETRY_AFTER_SECONDS_MAX = 2.0
@@ -100,21 +101,29 @@ class RetryState:
         self._corrected_after = 0
         # Whether an attempt may have been applied and no later response has ruled that out.
         self._maybe_applied = False
+        # Whether such an attempt has ended. Otherwise all are stalled, and their responses can rule that out.
+        self._has_uncertain_failure = False
+        # The number of stalled attempts in flight.
+        self._stalled = 0
+        # Whether the deadline leaves no time for another attempt.
+        self._is_exhausted = False
         self._best_failure: Failure | None = None
         self._own_id: RequestId | None = None
         self._request_id = request_id
         self._is_write = _is_write(request)
         if self._is_write and hasattr(request, "request_id"):
             self._assign_id()
+        elif timeout > ATTEMPT_SECONDS and hasattr(request, "consistency"):
+            _share_time(request.consistency.rungs)
 
     def begin(self) -> tuple[int, float]:
-        """Returns the endpoint index and timeout in seconds for the next attempt.
+        """Returns the endpoint index and hedge delay in seconds for the next attempt.
 
         Raises the final error if the deadline has passed.
         """
         left = self.left()
         # Neither the first attempt nor the corrected one needs a minimum of time.
-        if self._attempts > self._corrected_after and left < RETRY_SECONDS_MIN:
+        if self._is_exhausted or (self._attempts > self._corrected_after and left < RETRY_SECONDS_MIN):
             self._raise_final_error()
         is_eventual = getattr(self.request, "keyspace", None) in self._shared.eventual_keyspaces
         self._attempt = self._shared.router.pick(self.request, is_eventual, self._visited)
@@ -132,6 +141,11 @@ class RetryState:
         assert self._attempt is not None
         return self._attempt
 
+    @property
+    def is_first(self) -> bool:
+        """Whether the latest attempt is the first."""
+        return self._attempts == 1
+
     def alternatives(self) -> list[int]:
         """The endpoints that the request has not been sent to yet."""
         return self._shared.endpoints.others(self._visited)
@@ -147,7 +161,14 @@ class RetryState:
         return self._gate.failed(failure, bool(self.alternatives()), self._clock() * 1000)
 
     def budget_delay(self) -> float:
-        """Returns the seconds to wait before calling this again, or 0 if `begin` may follow."""
+        """Returns the seconds to wait before calling this again, or 0 if `begin` may follow.
+
+        A request has at most as many attempts in flight as there are endpoints, or two, because they may
+        share one slow link.
+        """
+        is_over = self._is_exhausted or self.left() < RETRY_SECONDS_MIN
+        if self._stalled >= (1 if is_over else max(2, len(self._shared.endpoints))):
+            return RETRY_SECONDS_MIN
         return self._gate.delay_ms(self.left() * 1000, self._clock() * 1000) / 1000
 
     def failed(self, failure: Failure, kept: Kept = NOTHING_KEPT) -> float:
@@ -157,6 +178,8 @@ class RetryState:
         """
         if self._correct_time(failure):
             return 0.0
+        self._stalled += failure.is_stalled
+        self._has_uncertain_failure |= not failure.is_stalled and failure.effect != Effect.NONE
         endpoints = self._shared.endpoints
         has_untried = len(self._visited) < len(endpoints)
         delay = self._retry_delay(failure, has_untried)
@@ -164,17 +187,12 @@ class RetryState:
         rejection = failure.rejection
         if self._own_id is not None and (needs_new_id or _is_reused_id(failure)):
             self._shared.identity.retire(self._own_id)
-        if (
-            delay is None
-            and rejection
-            and rejection.reason in _DECIDED
-            and rejection.fate.effect == Effect.NONE
-        ):
+        if delay is None and _is_decided(failure):
             self._maybe_applied = False
         elif not needs_new_id:
             self._maybe_applied = self._maybe_applied or failure.effect != Effect.NONE
         if delay is not None and self._attempt is not None and not kept.route:
-            is_node_fault = rejection is None or rejection.reason in _NODE_FAULTS
+            is_node_fault = not failure.is_overdue and (rejection is None or rejection.reason in _NODE_FAULTS)
             self._shared.router.failed(self._attempt, is_node_fault=is_node_fault)
             if is_node_fault:
                 endpoints.mark_failed(self._attempt.index)
@@ -183,11 +201,10 @@ class RetryState:
         self._timeouts += failure.is_timeout or (
             rejection is not None and rejection.reason in {"HOLDERS_MISSING", "OVERLOADED"}
         )
-        if self._best_failure is None or failure.priority >= self._best_failure.priority:
-            self._best_failure = failure
+        best = self._record(failure)
         if not has_untried:
             self._visited.clear()
-            if self._best_failure.is_node_specific:
+            if best.is_node_specific:
                 self._raise_final_error(failure)  # All endpoints were tried, and none succeeded.
         if needs_new_id:
             self._id_changes += 1
@@ -199,8 +216,32 @@ class RetryState:
         if delay is None or (self._maybe_applied and has_increments(self.request)):
             self._raise_final_error(failure)
         if delay and delay + RETRY_SECONDS_MIN >= self.left():
-            self._raise_final_error(failure)
+            if not self._stalled:
+                self._raise_final_error(failure)
+            self._is_exhausted = True
+            return 0.0
         return jittered(delay)
+
+    def failed_late(self, failure: Failure, *, is_sending: bool) -> None:
+        """Records that a stalled attempt has failed. Raises the final error if no retry can change that.
+
+        is_sending: whether an attempt is in flight that has not stalled.
+        """
+        self._stalled -= 1
+        self._has_uncertain_failure |= failure.effect != Effect.NONE
+        self._maybe_applied = self._has_uncertain_failure or self._stalled > 0
+        self._record(failure)
+        if failure.rejection is None or failure.rejection.is_retryable or failure.is_node_specific:
+            return
+        if self._own_id is not None and _is_reused_id(failure):
+            self._shared.identity.retire(self._own_id)
+        self._maybe_applied = (self._maybe_applied or is_sending) and not _is_decided(failure)
+        self._raise_final_error(failure)
+
+    def resume(self, attempt: Attempt) -> None:
+        """Returns to a stalled attempt that has succeeded. `succeeded` must follow."""
+        self._attempt = attempt
+        self._gate.resume(attempt.index)
 
     def succeeded(self, receipt: kv.Receipt) -> bool:
         """Updates the shared state from a successful response. Returns whether the routes of its keyspace
@@ -219,6 +260,12 @@ class RetryState:
     def close(self) -> None:
         """Releases the request ID. No further attempts follow."""
         self._release_id()
+
+    def _record(self, failure: Failure) -> Failure:
+        """Returns the most informative failure so far."""
+        if self._best_failure is None or failure.priority >= self._best_failure.priority:
+            self._best_failure = failure
+        return self._best_failure
 
     def _correct_time(self, failure: Failure) -> bool:
         """Adopts the cluster's time after CLOCK_SKEW. Returns whether to resend the write at once."""
@@ -318,6 +365,23 @@ class RetryState:
             endpoints=self._shared.endpoints.addresses,
             fate=fate,
         )
+
+
+def _share_time(rungs: Any) -> None:
+    """Gives each rung of a read that has no budget, except the last, half of what is left of the first hedge
+    delay. The server would share the whole timeout, and fall back late.
+    """
+    share_ms = int(ATTEMPT_SECONDS * 1000)
+    for rung in rungs[:-1]:
+        if not rung.budget_ms:
+            share_ms //= 2
+            rung.budget_ms = share_ms
+
+
+def _is_decided(failure: Failure) -> bool:
+    """Whether no attempt of the request was or will be applied."""
+    rejection = failure.rejection
+    return rejection is not None and rejection.reason in _DECIDED and failure.effect == Effect.NONE
 
 
 def _is_reused_id(failure: Failure) -> bool:

@@ -22,6 +22,8 @@ class Endpoints:
         self._clock = clock
         self._avoid_until = [0.0] * len(addresses)
         self._responded_at = [-math.inf] * len(addresses)
+        # Frozen endpoints that have not responded since. They are avoided until they do.
+        self.silent: set[int] = set()
         self._turn = itertools.count()
         self._sticky = 0
 
@@ -70,17 +72,22 @@ class Endpoints:
     def note_response(self, index: int) -> None:
         """Records that the endpoint's process is running."""
         self._responded_at[index] = self._clock()
+        self.silent.discard(index)
+
+    def silence(self, index: int) -> float:
+        """The seconds since the endpoint's last response; infinite if it has failed since."""
+        return self._clock() - self._responded_at[index]
 
     def responded_within(self, index: int, seconds: float) -> bool:
         """Whether the endpoint has responded to any request in the last `seconds`."""
-        return self._clock() - self._responded_at[index] < seconds
+        return self.silence(index) < seconds
 
     def others(self, visited: set[int]) -> list[int]:
         """The endpoints that are not among `visited`."""
         return [index for index in range(len(self)) if index not in visited]
 
     def _is_healthy(self, index: int) -> bool:
-        return self._avoid_until[index] <= self._clock()
+        return index not in self.silent and self._avoid_until[index] <= self._clock()
 
     def _from(self, first: int) -> list[int]:
         return [(first + step) % len(self) for step in range(len(self))]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import grpc
@@ -107,7 +107,14 @@ class Failure:
     is_cancelled: bool = False
     """Whether this process ended the attempt, as it does with streams before a fork."""
     is_frozen: bool = False
-    """Whether it was abandoned because its endpoint did not respond to a health check."""
+    """Whether its endpoint did not respond to a health check."""
+    is_stalled: bool = False
+    """Whether it is still in flight: it is overdue, or its endpoint seems frozen."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it has merely outlasted its hedge delay."""
+        return self.is_stalled and not self.is_frozen
 
     @property
     def effect(self) -> Effect:
@@ -164,6 +171,12 @@ def frozen(*, is_sent: bool) -> Failure:
     return Failure(
         "the endpoint did not respond to a health check", is_sent=is_sent, is_timeout=is_sent, is_frozen=True
     )
+
+
+def stalled(*, is_frozen: bool) -> Failure:
+    """What the retry policy records for an attempt that stays in flight while another one is sent."""
+    failure = frozen(is_sent=True) if is_frozen else Failure("the response is overdue", is_timeout=True)
+    return replace(failure, is_stalled=True)
 
 
 def read_failure(error: grpc.RpcError) -> Failure:

@@ -21,8 +21,14 @@ ENDPOINTS_MAX = 64
 KEYSPACE_DEFAULT = "default"
 TIMEOUT_SECONDS_DEFAULT = 5.0
 
-CONNECT_MILLIS = 500
-KEEP_ALIVE_MILLIS = 1000
+# The time for TCP, TLS and the first HTTP/2 frame. A request does not wait that long before it also tries
+# another endpoint.
+CONNECT_MILLIS = 10_000
+RECONNECT_MILLIS_MAX = 500
+# A ping waits behind the data that was sent before it, so pings only clean up; health checks detect a frozen
+# endpoint.
+PING_INTERVAL_MILLIS = 10_000
+PING_TIMEOUT_MILLIS = 60_000
 
 
 CHANNEL_OPTIONS = (
@@ -37,12 +43,11 @@ CHANNEL_OPTIONS = (
     # The minimum backoff is also the connect timeout.
     ("grpc.min_reconnect_backoff_ms", CONNECT_MILLIS),
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", CONNECT_MILLIS),
-    # A frozen or partitioned server is detected after the sum of these two.
-    ("grpc.keepalive_time_ms", KEEP_ALIVE_MILLIS),
-    ("grpc.keepalive_timeout_ms", KEEP_ALIVE_MILLIS),
+    ("grpc.max_reconnect_backoff_ms", RECONNECT_MILLIS_MAX),
+    ("grpc.keepalive_time_ms", PING_INTERVAL_MILLIS),
+    ("grpc.keepalive_timeout_ms", PING_TIMEOUT_MILLIS),
     # Newer versions of gRPC use this option instead.
-    ("grpc.http2.ping_timeout_ms", KEEP_ALIVE_MILLIS),
+    ("grpc.http2.ping_timeout_ms", PING_TIMEOUT_MILLIS),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 )

@@ -81,6 +81,10 @@ class RetryGate:
         """Records the start of an attempt."""
         self._index, self._timeout_ms, self._began_ms = index, timeout_ms, now_ms
 
+    def resume(self, index: int) -> None:
+        """Returns to an earlier attempt, which has responded first. Its hedge gets no refund."""
+        self._index, self._has_token = index, False
+
     def succeeded(self, receipt: kv.Receipt, now_ms: float) -> None:
         """Records that the attempt succeeded."""
         self._budget.responded_at_ms[self._index] = now_ms
@@ -95,15 +99,18 @@ class RetryGate:
         self._since_ms = self._began_ms + elapsed_ms / 4
         has_run_out = elapsed_ms >= self._timeout_ms / 2
         is_serving = budget.served_at_ms[self._index] >= self._since_ms
+        # An isolated node times out too. As a last resort, a new connection may reach another.
+        after_timeout = Kept(route=is_serving, connection=is_serving or has_untried)
         kept = None
-        if failure.rejection is not None:
+        if failure.is_overdue:
+            kept = after_timeout
+        elif failure.rejection is not None:
             budget.responded_at_ms[self._index] = now_ms
             reason = failure.rejection.reason
             if reason == "OVERLOADED":
                 kept = Kept(route=True, connection=True)
             elif reason == "TIMED_OUT" or (reason == "HOLDERS_MISSING" and has_run_out):
-                # An isolated node times out too. As a last resort, a new connection may reach another.
-                kept = Kept(route=is_serving, connection=is_serving or has_untried)
+                kept = after_timeout
         elif failure.is_timeout and has_run_out and not failure.is_frozen:
             kept = Kept(route=is_serving, connection=budget.responded_at_ms[self._index] >= self._since_ms)
         if self._has_token and kept is None:

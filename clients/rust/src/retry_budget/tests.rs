@@ -42,6 +42,7 @@ fn failure(name: &str) -> Failure {
         "lost" | "timeout" => Failure::Lost { problem: String::new(), timed_out: name != "lost" },
         "not_sent" => Failure::NotSent { problem: String::new(), is_tls_failure: false },
         "frozen" => frozen_failure(),
+        "overdue" => crate::stalled::overdue_failure(),
         reason => Failure::from_wire(v1::Error { reason: reason.to_owned(), ..Default::default() }),
     }
 }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use futures::future::join_all;
+
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -43,22 +45,24 @@ async fn a_burst_is_limited_to_what_was_served_in_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_responses_delay_a_request_for_long_only_if_a_node_is_congested() {
-    let window = Window::default();
-    let slots = fill(&window);
-    window.record_response(true);
-    assert!(timeout(4 * SECOND, window.enter(4 * SECOND)).await.is_err());
-    sleep(CONGESTION_TIME).await;
-    let started = Instant::now();
-    let _slot = window.enter(4 * SECOND).await;
-    assert_eq!(started.elapsed(), SECOND);
-    assert_eq!(fill(&window).len(), PIPELINE_IN_FLIGHT_MAX - slots.len() - 1);
+async fn waiting_requests_double_the_window_once_and_only_while_responses_arrive() {
+    // What the node reports meanwhile, and how many of 100 waiting requests then get a slot.
+    for (is_congested, entered) in [(None, 0), (Some(true), 0), (Some(false), SIZE_INITIAL + 2)] {
+        let window = Window::default();
+        let _in_flight = fill(&window);
+        let waiting = join_all((0..100).map(|_| timeout(3 * SECOND, window.enter(4 * SECOND))));
+        let respond = async {
+            sleep(SECOND / 2).await;
+            is_congested.into_iter().for_each(|it| window.record_response(it));
+        };
+        let (slots, ()) = tokio::join!(waiting, respond);
+        assert_eq!(slots.iter().flatten().count(), entered, "{is_congested:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_near_its_deadline_lets_a_newer_one_go_first() {
     let window = Window::default();
-    window.open_unless_congested();
     let mut slots = fill(&window);
     let old = timeout(8 * SECOND, window.enter(8 * SECOND));
     let new = async {

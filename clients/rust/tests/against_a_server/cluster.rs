@@ -295,6 +295,7 @@ impl SharedState {
             session_token.push(b'+');
         }
         Some(v1::Receipt {
+            level: Some(v1::Rung { level: v1::Level::Linearizable.into(), ..Default::default() }),
             node: LEADER,
             role: v1::Role::Leader.into(),
             revision,

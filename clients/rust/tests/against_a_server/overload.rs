@@ -18,6 +18,7 @@ use tonic::transport::Server;
 
 use crate::balancer::Balancer;
 use crate::cluster::{Cluster, Fault};
+use crate::leases::wait_until;
 
 const REQUESTS: usize = 40;
 
@@ -72,8 +73,36 @@ async fn a_slow_node_keeps_its_connection() {
     let attempt_timeout = Duration::from_secs(2);
     let client = Client::connect(ClientOptions { attempt_timeout, ..balancer.options() }).unwrap();
     cluster.faults([Fault::HangAfter]);
-    client.put("k", "v").await.unwrap();
-    assert_eq!((cluster.received().len(), balancer.accepted()), (2, 1));
+    let slow = client.put("slow", "v");
+    let others = async {
+        wait_until("the slow put arrives", || !cluster.received().is_empty()).await;
+        loop {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            client.put("k", "v").await.unwrap();
+        }
+    };
+    tokio::select! {
+        written = slow => assert!(written.unwrap().receipt.replayed),
+        () = others => {}
+    }
+    assert_eq!(balancer.accepted(), 1);
+}
+
+#[tokio::test]
+async fn slow_attempts_complete_whatever_the_retry_budget_allows() {
+    for is_pipelined in [false, true] {
+        let cluster = Cluster::start(2);
+        cluster.faults(vec![Fault::Delay(Duration::from_secs(1)); 10_000]);
+        let client = cluster.client_with(|options| {
+            options.attempt_timeout = Duration::from_millis(50);
+            options.timeout = Duration::from_secs(15);
+        });
+        let client = if is_pipelined { Client::clone(&client.pipeline()) } else { client };
+        for result in join_all((0..REQUESTS).map(|_| client.put("k", "v"))).await {
+            result.unwrap();
+        }
+        assert_eq!(cluster.applied("k"), REQUESTS);
+    }
 }
 
 /// Counts health checks, and never responds to any call.

@@ -3,7 +3,7 @@
 request's timeout.
 
 An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The
-client sends the endpoint a health check, which a running node answers at once, and gives up on the endpoint
+client sends the endpoint a health check, which a running node answers at once, and leaves the endpoint
 only if it stays silent while another endpoint answers one. If the client has only one endpoint, which
 may be a load balancer, a new connection takes the role of the other endpoint. Concurrent attempts share
 their health checks.
@@ -11,6 +11,7 @@ their health checks.
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any
 
@@ -29,6 +30,9 @@ PROBE_DELAY_SECONDS_MAX = 0.25
 # A request that is not safe to resend is preceded by a health check unless its endpoint has responded
 # within this time.
 RESPONSE_FRESHNESS_SECONDS = 1.0
+# Both the silence after which an open watch sends its endpoint a health check, and the time for the response.
+# The second doubles while the watch's streams stall.
+STREAM_PROBE_DELAY_SECONDS = 1.0
 
 _NO_RESPONSE_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
 
@@ -57,21 +61,25 @@ class Liveness:
         self._alternatives = alternatives
         self._delay = probe_delay(left)
 
-    def freezes_before(self, response: Any, timeout: float) -> bool:
-        """Waits up to `timeout` seconds for the future `response`. Returns True if the endpoint is frozen."""
+    def freezes_before(self, responses: list[Any], timeout: float) -> bool:
+        """Waits up to `timeout` seconds for one of these futures. Returns True if the endpoint is frozen."""
+        if not self._alternatives and len(self._endpoints) > 1:
+            _io.wait_any(responses, timeout)
+            return False
         until = time.monotonic() + timeout
-        while not _io.wait_any([response], min(self._delay, until - time.monotonic())):
+        while not _io.wait_any(responses, min(self._delay, until - time.monotonic())):
             if time.monotonic() >= until:
                 break
             if self._endpoints.responded_within(self._index, self._delay):
                 continue
-            if self._is_frozen([response], until):
+            if self._is_frozen(responses, until):
                 return True
         return False
 
     def check(self, timeout: float) -> bool:
         """Whether a request that is not safe to resend may be sent to the endpoint."""
-        if self._endpoints.responded_within(self._index, RESPONSE_FRESHNESS_SECONDS):
+        has_alternative = self._alternatives or len(self._endpoints) == 1
+        if not has_alternative or self._endpoints.responded_within(self._index, RESPONSE_FRESHNESS_SECONDS):
             return True
         until = time.monotonic() + timeout
         return not self._is_frozen([], until) and time.monotonic() < until
@@ -91,13 +99,8 @@ class Liveness:
             )
 
         def start(connection: Connection) -> Any:
-            check = connection.health_check
-            if check is None or not check.join(until):
-                # The extra time lets attempts with a slightly later deadline join it.
-                future = self._transport.start(connection, HEALTH_REQUEST, left() + self._delay)
-                check = connection.health_check = HealthCheck(future, until + self._delay)
-            checks.append(check)
-            return check.future
+            checks.append(_join_health_check(self._transport, connection, until))
+            return checks[-1].future
 
         connections, started_ms = self._transport.connections, time.monotonic() * 1000
         checks: list[HealthCheck] = []
@@ -132,6 +135,55 @@ class Liveness:
                 check.leave()
             if candidate:
                 connections.release(candidate)
+
+
+class StreamMonitor:
+    """Checks the node of an open stream. It never waits, because the stream's reader may have little time."""
+
+    def __init__(self, transport: _io.Transport, shared: SharedState, connection: Connection) -> None:
+        self._transport = transport
+        self._shared = shared
+        self._connection = connection
+        self._probe: Any = None
+        # The monotonic time at which to call `is_silent`.
+        self.due = 0.0
+        self.note_message()
+
+    def note_message(self) -> None:
+        """Records that the stream has delivered a message."""
+        self._probe, self.due = None, time.monotonic() + STREAM_PROBE_DELAY_SECONDS
+
+    def is_silent(self, stalls: int) -> bool:
+        """Whether a health check has had no response in time. Each of the `stalls` doubles that time."""
+        now, connection = time.monotonic(), self._connection
+        if now < self.due:
+            return False
+        probe, self._probe = self._probe, None
+        silence = math.inf if connection.is_retired else self._shared.endpoints.silence(connection.index)
+        if silence < STREAM_PROBE_DELAY_SECONDS:
+            self.due = now + STREAM_PROBE_DELAY_SECONDS - silence
+            return False
+        if probe is not None and not (probe.done() and has_response(probe)):
+            return True
+        self.due = now + STREAM_PROBE_DELAY_SECONDS * 2**stalls
+        self._probe = _join_health_check(self._transport, connection, self.due).future
+        self._probe.add_done_callback(self._record)
+        return False
+
+    def _record(self, probe: Any) -> None:
+        if has_response(probe) and not self._connection.is_retired:
+            self._shared.note_response(self._connection.index)
+
+
+def _join_health_check(transport: _io.Transport, connection: Connection, until: float) -> HealthCheck:
+    """Joins a pending health check that lasts until this monotonic time, or else sends one."""
+    check = connection.health_check
+    if check is None or not check.join(until):
+        # The extra time lets callers with a slightly later deadline join it.
+        until += PROBE_DELAY_SECONDS_MAX
+        future = transport.start(connection, HEALTH_REQUEST, max(0.001, until - time.monotonic()))
+        check = connection.health_check = HealthCheck(future, until)
+    return check
 
 
 def has_response(probe: Any) -> bool:

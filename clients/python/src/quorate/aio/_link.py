@@ -18,18 +18,20 @@ from .._fork import Process, leak, this_process
 from .._options import Options
 from .._proto import topology_pb2 as topology
 from .._request_ids import ClusterClock
+from .._retry_budget import TOKENS_MAX
 from .._routing import REFRESH_TIMEOUT_SECONDS, Attempt
 from .._siblings import SingleValues
 from . import _io
 from ._liveness import Liveness
 from ._probes import Prober
 from ._replacement import replace, wait_for_replacement
+from ._stalled import StalledAttempts
 
-# If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
-# Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
-UNMONITORED_ATTEMPTS_MIN = 4
-# For the same reason, a client's only endpoint is not monitored if it has responded within this time.
+# An attempt that can be hedged needs a future, which costs gRPC's blocking API a thread. So a first attempt
+# ends at its hedge delay instead, if its endpoint has responded within this time,
 BUSY_SECONDS = 0.05
+# the timeout has room for this many such attempts, and the retry budget for all that are in flight.
+UNMONITORED_ATTEMPTS_MIN = 4
 
 
 class Link:
@@ -86,27 +88,22 @@ class Link:
         """Sends a request, and retries until it succeeds, fails permanently or times out."""
         transport, shared, prober = self._state()
         retry = RetryState(shared, request, self.options.timeout if timeout is None else timeout, request_id)
+        stalled = StalledAttempts(retry)
+        for index in tuple(shared.endpoints.silent):
+            replace(transport, shared.endpoints, transport.connections.current(index))
         try:
-            while True:
+            response = None
+            while response is None:
                 index, seconds = retry.begin()
                 connection = transport.connections.current(index)
                 try:
-                    if seconds * UNMONITORED_ATTEMPTS_MIN <= retry.left() and not has_increments(request):
-                        response = await transport.call(connection, request, seconds)
-                    else:
-                        response = await self._monitored_attempt(retry, connection, seconds)
+                    response = await self._attempt(retry, stalled, connection, seconds)
                 except grpc.RpcError as error:
                     response = read_failure(error)
-                if not isinstance(response, Failure):
-                    break
-                kept = retry.assess(response)
-                if response.needs_new_connection and not kept.connection:
-                    replace(transport, connection)
-                await _io.pause(retry.failed(response, kept))
-                await wait_for_replacement(transport, connection, retry.left())
-                while delay := retry.budget_delay():
-                    await _io.pause(delay)
+                if isinstance(response, Failure):
+                    response = await self._await_retry(retry, stalled, connection, response)
         finally:
+            stalled.cancel()
             retry.close()
         receipt, attempt = response.receipt, retry.attempt
         if retry.succeeded(receipt):
@@ -151,21 +148,46 @@ class Link:
             connection = transport.connections.current(index)
             transport.start(connection, request, REFRESH_TIMEOUT_SECONDS).add_done_callback(finish)
 
-    async def _monitored_attempt(self, retry: RetryState, connection: Connection, seconds: float) -> Any:
-        """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
+    async def _attempt(
+        self, retry: RetryState, stalled: StalledAttempts, connection: Connection, seconds: float
+    ) -> Any:
+        """Sends an attempt, which stalls after `seconds` or if its endpoint seems frozen.
+
+        Returns the first response to any attempt, or a Failure of this one. Raises grpc.RpcError.
+        """
         transport, shared, _ = self._state()
-        endpoints, alternatives = shared.endpoints, retry.alternatives()
-        if not alternatives and (len(endpoints) > 1 or endpoints.responded_within(0, BUSY_SECONDS)):
-            return await transport.call(connection, retry.request, seconds)
-        liveness = Liveness(transport, shared, connection, alternatives, retry.left())
-        if has_increments(retry.request):
-            if not await liveness.check(seconds):
+        request, left = retry.request, retry.left()
+        is_repeatable = not has_increments(request)
+        if (
+            is_repeatable
+            and retry.is_first
+            and shared.endpoints.responded_within(connection.index, BUSY_SECONDS)
+            and seconds * UNMONITORED_ATTEMPTS_MIN <= left
+            and connection.users < TOKENS_MAX
+        ):
+            return await transport.call(connection, request, seconds)
+        liveness = Liveness(transport, shared, connection, retry.alternatives(), left)
+        if not is_repeatable:
+            if not await liveness.check(left):
                 return frozen(is_sent=False)
-            return await transport.call(connection, retry.request, max(0.001, min(seconds, retry.left())))
-        response = transport.start(connection, retry.request, seconds)
-        try:
-            if await liveness.freezes_before(response, seconds):
-                return frozen(is_sent=True)
-            return await _io.result(response)
-        finally:
-            response.cancel()
+            return await transport.call(connection, request, max(0.001, retry.left()))
+        return await stalled.race(transport.start(connection, request, max(0.001, left)), liveness, seconds)
+
+    async def _await_retry(
+        self, retry: RetryState, stalled: StalledAttempts, connection: Connection, failure: Failure
+    ) -> Any:
+        """Records a failure, and returns None when the next attempt is due, or else the response to a stalled
+        one. Raises the final error.
+        """
+        transport, shared, _ = self._state()
+        kept = retry.assess(failure)
+        if failure.is_frozen and len(shared.endpoints) > 1:
+            shared.endpoints.silent.add(connection.index)
+        if failure.needs_new_connection and not kept.connection:
+            replace(transport, shared.endpoints, connection)
+        response = await stalled.pause(retry.failed(failure, kept))
+        if response is None:
+            await wait_for_replacement(transport, connection, retry.left())
+        while response is None and (delay := retry.budget_delay()):
+            response = await stalled.pause(delay)
+        return response

@@ -11,6 +11,7 @@ from typing import Any
 
 from .._calls import HEALTH_REQUEST
 from .._connections import Connection
+from .._endpoints import Endpoints
 from .._errors import ClientError
 from . import _io
 from ._liveness import has_response, probe_delay
@@ -19,7 +20,7 @@ from ._liveness import has_response, probe_delay
 REPLACEMENT_TIMEOUT_SECONDS = 3.0
 
 
-def replace(transport: _io.Transport, failed: Connection) -> None:
+def replace(transport: _io.Transport, endpoints: Endpoints, failed: Connection) -> None:
     """Starts a replacement in the background, unless one is in flight or recent."""
     connections = transport.connections
     candidate = connections.replacement(failed)
@@ -29,6 +30,7 @@ def replace(transport: _io.Transport, failed: Connection) -> None:
     def finish(check: Any) -> None:
         if has_response(check):
             connections.adopt(candidate, instead_of=failed)
+            endpoints.silent.discard(failed.index)
         connections.release(candidate)
 
     # The client may have been closed meanwhile, which gRPC reports as a ValueError. No thread

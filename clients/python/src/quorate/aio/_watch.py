@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -14,11 +15,14 @@ from .._fork import leak, this_process
 from .._responses import WatchEvent, WatchPosition
 from .._watch_state import IDLE_SECONDS_MAX, WatchState
 from . import _io
-from ._liveness import Liveness
+from ._liveness import Liveness, StreamMonitor
 from ._replacement import replace, wait_for_replacement
 
 if TYPE_CHECKING:
     from ._link import Link
+
+# How often a stream's timeouts can double.
+STALLS_MAX = 8
 
 
 class Watch:
@@ -39,6 +43,11 @@ class Watch:
         self._is_closed = False
         # Seconds spent waiting since the stream's last message.
         self._waited = 0.0
+        # None until the stream's first message.
+        self._monitor: StreamMonitor | None = None
+        # Each stream that falls silent doubles the timeouts, and each later message halves them again. A
+        # large message on a slow link looks like silence, and must arrive eventually.
+        self._stalls = 0
 
     async def __aenter__(self) -> Watch:
         return self
@@ -87,8 +96,8 @@ class Watch:
             self._process = this_process()
             self._state.rebind(self._link.shared)
         self._state.reset_retries()
-        idle_max = min(IDLE_SECONDS_MAX, timeout or IDLE_SECONDS_MAX)
         while not self._is_closed:
+            idle_max = min(IDLE_SECONDS_MAX * 2**self._stalls, timeout or math.inf)
             started = time.monotonic()
             try:
                 if self._stream is None:
@@ -100,12 +109,12 @@ class Watch:
                 if stream is None:
                     failure = frozen(is_sent=True)
                 else:
-                    message = await stream.read(max(0.0, end - time.monotonic()))
+                    message = await self._read(stream, end)
                     self._waited = 0.0
-                    if message is not None:
-                        self._events.extend(self._state.record_message(message))
+                    if not isinstance(message, Failure):
+                        self._record(message)
                         return True
-                    failure = Failure("the stream ended")
+                    failure = message
             except TimeoutError:
                 self._waited += time.monotonic() - started
                 if until is not None and time.monotonic() >= until:
@@ -117,9 +126,11 @@ class Watch:
                 failure = read_failure(error)
             if self._is_closed:
                 break
+            if self._monitor is not None and failure.is_timeout and failure.rejection is None:
+                self._stalls = min(self._stalls + 1, STALLS_MAX)
             self._drop_stream()
             if self._connection is not None and failure.needs_new_connection:
-                replace(self._link.transport, self._connection)
+                replace(self._link.transport, self._link.shared.endpoints, self._connection)
                 left = idle_max if until is None else until - time.monotonic()
                 await wait_for_replacement(self._link.transport, self._connection, left)
             await _io.pause(self._state.failed(failure, timeout))
@@ -128,9 +139,7 @@ class Watch:
         return False
 
     async def _open(self, timeout: float, end: float) -> _io.Stream | None:
-        """Opens a stream and waits until `end` for its first message. Returns None if the endpoint is frozen.
-        After the first message, HTTP/2 keep-alives detect a frozen endpoint.
-        """
+        """Opens a stream, and waits until `end` for its first message. None: the endpoint is frozen."""
         transport = self._link.transport
         index, request = self._state.begin()
         connection = self._connection = transport.connections.current(index)
@@ -138,15 +147,34 @@ class Watch:
         if self._is_closed:
             self._drop_stream()
             return None
-        endpoints, alternatives = self._link.shared.endpoints, self._state.alternatives()
-        if not alternatives and len(endpoints) > 1:
-            return stream
-        liveness = Liveness(transport, self._link.shared, connection, alternatives, timeout)
-        is_frozen = await liveness.freezes_before(stream.first(), end - time.monotonic())
+        liveness = Liveness(transport, self._link.shared, connection, self._state.alternatives(), timeout)
+        is_frozen = await liveness.freezes_before([stream.first()], end - time.monotonic())
         return None if is_frozen or self._is_closed else stream
 
+    async def _read(self, stream: _io.Stream, end: float) -> Any:
+        """Returns the next message, or a Failure. Raises grpc.RpcError, or TimeoutError at `end`."""
+        monitor = self._monitor
+        while True:
+            until = end if monitor is None else min(end, monitor.due)
+            try:
+                message = await stream.read(max(0.0, until - time.monotonic()))
+                return Failure("the stream ended") if message is None else message
+            except TimeoutError:
+                if monitor is not None and monitor.is_silent(self._stalls):
+                    return frozen(is_sent=True)
+                if until == end:
+                    raise
+
+    def _record(self, message: Any) -> None:
+        self._events.extend(self._state.record_message(message))
+        if self._monitor is not None:
+            self._monitor.note_message()
+            self._stalls = max(0, self._stalls - 1)
+        elif self._connection is not None:
+            self._monitor = StreamMonitor(self._link.transport, self._link.shared, self._connection)
+
     def _drop_stream(self) -> None:
-        stream, self._stream = self._stream, None
+        stream, self._stream, self._monitor = self._stream, None, None
         if stream is None:
             return
         if self._process == this_process():
