@@ -20,6 +20,8 @@ const HINTS_PAUSE_MAX: Duration = Duration::from_secs(300);
 pub(crate) struct Signals {
     /// A replica of a `mixed` range has changed.
     pub(crate) absorption: Notify,
+    /// A request waits for the absorption task, which then shortens its pause.
+    pub(crate) awaited: Notify,
     /// A replica has hints.
     pub(crate) handoff: Notify,
     /// A backlog has ended.

@@ -15,7 +15,7 @@ use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, Task, probe};
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::dependencies::Proposal;
 use crate::error::EventualError;
@@ -26,7 +26,7 @@ use crate::registry::Replicas;
 use crate::replica::{ABSORB_GRACE, Replica, TrimAction};
 use crate::timing::{BACKGROUND_COMMIT_TIMEOUT, SIGNAL_TIMEOUT};
 
-/// Pause between absorption rounds.
+/// Pause between absorption rounds, unless a request waits for one.
 const ABSORB_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a round in which a range absorbed at least [`BUSY_KEYS_MIN`] keys. Its next round should fit
 /// in one entry: without the round's base, the log must store a context for each key.
@@ -49,7 +49,8 @@ pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
         let (mut reported, mut trimmed) = (BTreeSet::new(), Instant::now());
         let mut pause = ABSORB_INTERVAL;
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(BUSY_ABSORB_INTERVAL).await;
+            let _ = timeout(pause - BUSY_ABSORB_INTERVAL, signals.awaited.notified()).await;
             let Some(absorber) = weak.upgrade() else { return };
             let mut replicas = absorber.replicas.active();
             replicas.retain(|replica| replica.has_log());
@@ -77,7 +78,7 @@ pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
             signals.set_absorption_backlog(absorber.has_met_backlog.swap(false, Ordering::Relaxed));
             drop(absorber);
             if is_idle {
-                let _ = tokio::time::timeout(SIGNAL_TIMEOUT, signals.absorption.notified()).await;
+                let _ = timeout(SIGNAL_TIMEOUT, signals.absorption.notified()).await;
             }
         }
     });

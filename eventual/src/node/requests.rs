@@ -102,6 +102,11 @@ impl EventualNode {
         self.parts.replicas.get(range).map(VisibleSubscriber::new)
     }
 
+    /// Starts the next round of absorption sooner, because a request waits for the log to have an eventual write.
+    pub fn hasten_absorption(&self) {
+        self.parts.host.signals.awaited.notify_one();
+    }
+
     /// The dots in `wanted` that this node's replica of a range has not received.
     ///
     /// # Errors

@@ -286,6 +286,9 @@ impl EventualPath {
         let missing: Dots = group.uncommitted(key, &seen.dots);
         let revision = group.last_committed();
         if !missing.is_empty() {
+            if group.is_leader() {
+                self.eventual_store.hasten_absorption();
+            }
             return Ok((format!("uncommitted {}", describe_missing(&missing)), revision));
         }
         if group.closed().max(revision) < seen.revision {

@@ -1,6 +1,7 @@
 //! The bugs that seeds have found, as scripts. A seed's run changes with any change of timing, so each test performs
 //! the steps itself, and asserts that they have reached the situation in question.
 
+mod awaits;
 mod eviction;
 mod lagging_nodes;
 mod rebuilds;

@@ -132,3 +132,34 @@ impl World {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::{Family, Options, Plan};
+    use crate::run::Outcome;
+    use crate::run_thread::{run_isolated, seeded_runtime};
+    use crate::trace::Trace;
+
+    #[test]
+    fn only_safety_ends_the_checks_and_only_delays_are_excused_by_hardware() {
+        let workloads = vec![Workload::Registers];
+        let mut plan =
+            Plan::from_seed(0, &Options { family: Family::Calm, workloads, ..Options::default() });
+        plan.settings.link_bytes_per_second = SUPPORTED_BYTES_PER_SECOND_MIN - 1;
+        let run = async move || {
+            let world = World::start(plan, Trace::new(false)).await.unwrap();
+            world.report_delay("late".to_owned());
+            world.run_steps(std::future::pending()).await;
+            assert!(world.can_take_more_faults());
+            world.report(Violation::safety("lost".to_owned()).tolerated_if(true));
+            assert!(!world.can_take_more_faults());
+            let mut outcome = Outcome::default();
+            world.violations.lock().drain(..).for_each(|it| outcome.add(it));
+            outcome
+        };
+        let outcome = run_isolated(move || seeded_runtime(1).block_on(run())).unwrap();
+        assert_eq!((outcome.problems.len(), outcome.tolerated.len()), (2, 1));
+        assert!(outcome.problems[0] == "lost" && outcome.problems[1].starts_with("the run hung"));
+    }
+}

@@ -35,6 +35,9 @@ unique, large-values and etcd. By default, each seed picks one of the first thre
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
 command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.
 
+A sweep ends with three rates: failures of safety, of progress and of diagnosis. A delay on
+unsupported hardware, or a wrong diagnosis while faults change, counts but is tolerated.
+
 Exit codes: 0 no problems found, 1 problems found or too many seeds inconclusive, 2 usage error.")]
 pub(in crate::cli) struct SimulateArgs {
     /// Seeds to run: a range A..B that excludes B, or a single seed [default: 0..100]
