@@ -43,6 +43,27 @@ async fn commands_partition_delay_and_heal() {
 }
 
 #[tokio::test]
+async fn commands_send_the_token_of_their_caller() {
+    let mut dev = Dev::start("").await;
+    dev.expect(0, "user add boss --role root").await;
+    let token = dev.expect(0, "token create boss").await.text();
+    let boss = dev.at(1).with_token(&token);
+    boss.expect(0, "auth enable").await;
+    dev.expect_failure("dev partition 1", "QUORATE_ACCESS_TOKEN").await;
+    boss.expect(0, "dev partition 1").await;
+    // Only a command that has `--level` advises it.
+    let advises = async |line: &str| {
+        let output = boss.run(&format!("{line} --timeout=1s")).await;
+        assert_ne!(output.code, 0, "{output:?}");
+        format!("{output:?}").contains("--level stale")
+    };
+    wait_until("the advice", READY_TIMEOUT, async || advises("get k").await).await;
+    assert!(!advises("flag history f").await);
+    boss.expect(0, "dev heal").await;
+    dev.stop().await;
+}
+
+#[tokio::test]
 async fn commands_stop_nodes_and_fail_their_clients() {
     let mut dev = Dev::start("").await;
     let [one, two] = [1, 2].map(|node| dev.at(node));

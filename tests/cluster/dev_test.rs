@@ -40,7 +40,61 @@ async fn stale_read_fails_a_test_and_is_explained() {
         "{results}"
     );
     assert!(finding["age_max_ms"].as_u64() >= Some(300), "{finding}");
+    let lasting = &results["lasting_outages"][0];
+    assert_eq!([&lasting["side"], &lasting["level"]], ["the cut-off side", "linearizable"]);
+    assert_eq!(lasting["served"], 0.0, "{results}");
     assert!(page.contains("&lt;b&gt;old") && !page.contains("<b>old"), "{page}");
+}
+
+/// Tests a program that reads at one level what it has written at another, and retries after errors.
+async fn check_overlap(write: &str, read: &str) {
+    let token = if read == "session" { "--token $(mktemp -up .)" } else { "" };
+    let script = format!(
+        r#"for value in old new; do until $Q put k $value --level {write}; do :; done; done
+        until found=$($Q get k --level {read} {token}); do [ $? != 3 ] || break; done
+        echo "$found" | grep -qx new"#
+    );
+    let overlaps = match write {
+        "eventual:all,strict" => true,
+        "eventual:quorum,strict" => read.ends_with(",strict"),
+        "linearizable" => read.ends_with(",strict") || read == write,
+        _ => false,
+    };
+    let flags = "--fault lag,split-brain,partition";
+    let (results, _) = test(i32::from(!overlaps), flags, &script).await;
+    let kinds = results["findings"].as_array().unwrap().iter().map(|it| &it["kind"]);
+    let misses = kinds.filter(|kind| *kind == "stale-read").count();
+    assert_eq!(misses == 0, overlaps, "{write}, then {read}: {results}");
+}
+
+#[tokio::test]
+async fn read_at_a_sloppy_quorum_misses_a_linearizable_write() {
+    check_overlap("linearizable", "eventual:quorum").await;
+}
+
+#[tokio::test]
+#[ignore = "extended: real time"]
+async fn read_misses_a_write_on_the_minority_side_or_without_its_token() {
+    check_overlap("eventual:quorum", "linearizable").await;
+    check_overlap("linearizable", "session").await;
+}
+
+#[tokio::test]
+#[ignore = "slow: 54 tests of a program"]
+async fn each_pair_of_levels_fails_exactly_if_a_partition_separates_it() {
+    let levels = [
+        "linearizable",
+        "eventual:all,strict",
+        "eventual:quorum,strict",
+        "eventual:all",
+        "eventual:quorum",
+        "eventual:one",
+    ];
+    for write in levels {
+        for read in levels.into_iter().chain(["session", "bounded:5s", "stale"]) {
+            check_overlap(write, read).await;
+        }
+    }
 }
 
 #[tokio::test]

@@ -146,6 +146,19 @@ async fn check_names_the_failed_step_and_shows_standard_error() {
 }
 
 #[tokio::test]
+async fn store_without_compare_and_set_gets_a_verdict() {
+    let hook = r#"case $call in *cas*) echo "{\"type\":\"fail\",\"error\":\"unsupported\"}"; continue;; esac"#;
+    let lab = LabRun::new();
+    let store = adapter(lab.root.path(), "files", hook, "");
+    let output = lab.run(&RUN.replace("counter", "register"), &[&store]).await;
+    assert!(output.text().starts_with("passed: register"), "{output:?}");
+    assert!(output.text().contains("not tested: `cas`"), "{output:?}");
+    assert_eq!(lab.results()["outcome"], "held");
+    let output = LabRun::new().run("check-adapter --hosts=proxy", &[&store]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+}
+
+#[tokio::test]
 async fn unsupported_consistency_is_rejected_before_the_run() {
     let lab = LabRun::new();
     let line = "run --hosts=proxy --workload=append --consistency=snapshot";

@@ -47,6 +47,15 @@ pub fn sequence(lines: &[(i64, &str, &str, &str)]) -> String {
 }
 
 #[test]
+fn deleted_register_has_no_value() {
+    for (read, expected) in [(":value nil", &[][..]), (":value 1", &["nonlinearizable"])] {
+        let history =
+            [(0, "write", ":value 1", ":value 1"), (0, "delete", "", ""), (1, "read", "", read)];
+        expect("cas-register", "", expected, &sequence(&history));
+    }
+}
+
+#[test]
 fn register_reads_return_the_last_write() {
     expect(
         "cas-register",

@@ -78,4 +78,5 @@ def client():
         print(json.dumps(response), flush=True)
 
 
-{"node": node, "client": client}[sys.argv[1]]()
+if __name__ == "__main__":
+    {"node": node, "client": client}[sys.argv[1]]()

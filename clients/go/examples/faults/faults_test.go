@@ -54,7 +54,7 @@ func TestVotes(t *testing.T) {
 	}
 	name := "votes-" + strings.ToLower(rand.Text())
 	must(exec.Command("quorate", "keyspace", "create", name, "--mode", "eventual", "--conflict", kind).Output())
-	client := must(connect(t).Keyspace(name))
+	client := must(connect(t).Keyspace(name)).Session(nil)
 	for voter := range voters {
 		retry(t, func() (*quorate.Updated, error) {
 			return client.Update(t.Context(), "polls/lunch", vote(strconv.Itoa(voter)))

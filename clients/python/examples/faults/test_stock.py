@@ -18,13 +18,13 @@ def sell_with_cas(client, key):
             return
 
 
-sell = sell_with_cas if os.environ.get("FIXED") else sell_blindly
+sell, level = (sell_with_cas, "linearizable") if os.environ.get("FIXED") else (sell_blindly, "eventual:all")
 
 
 def test_every_sale_reduces_the_stock():
     key = f"stock/{uuid.uuid4()}"
     with quorate.connect() as shop, quorate.connect() as warehouse:
-        warehouse.put(key, "10", level="eventual:all")
+        warehouse.put(key, "10", level=level)
         for client in (shop, warehouse, shop, warehouse):
             sell(client, key)
-        assert warehouse.get(key, level="eventual:all").values == (b"6",)
+        assert warehouse.get(key, level=level).values == (b"6",)

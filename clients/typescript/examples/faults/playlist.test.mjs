@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import test from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { connect } from "quorate";
 
 const level = "linearizable@500ms > eventual:one";
@@ -21,5 +22,8 @@ test("a playlist has the songs from both devices", async (t) => {
   t.after(() => Promise.all([phone.close(), laptop.close()]));
   await add(phone, key, "Bolero");
   await add(laptop, key, "Finlandia");
-  assert.deepEqual(songs(await phone.get(key, { level: "eventual:all" })).sort(), ["Bolero", "Finlandia"]);
+  // A write on the other side of a partition arrives later.
+  const read = async () => songs(await phone.get(key, { level: "eventual:all" })).sort();
+  for (let tries = 0; tries < 50 && (await read()).length < 2; tries++) await setTimeout(100);
+  assert.deepEqual(await read(), ["Bolero", "Finlandia"]);
 });

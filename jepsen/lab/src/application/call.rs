@@ -291,7 +291,8 @@ impl Call {
             (_, Some(ladder)) => ladder.rungs().iter().map(|rung| rung.level).collect(),
             (_, None) => vec![default_level.unwrap_or(Level::Linearizable)],
         };
-        Demand { is_write: self.request.is_write(), levels }
+        let is_fenced = self.request.consistency().is_some_and(|it| it.fence);
+        Demand { is_write: self.request.is_write(), is_fenced, levels }
     }
 
     /// Whether it is a read that one replica may serve from old data.

@@ -121,6 +121,8 @@ pub(super) enum Trial {
     MissedUpdate,
     Minority,
     Partition,
+    /// The followers accept an eventual write without their log, and a new leader serves a read before it absorbs that.
+    UnabsorbedWrite,
     /// A write's retries lose their responses too.
     LastingLoss,
     Kill,
@@ -128,7 +130,7 @@ pub(super) enum Trial {
 }
 
 impl Trial {
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 15] = [
         Self::MissedCreation,
         Self::SplitBrain,
         Self::MinorityRead,
@@ -140,6 +142,7 @@ impl Trial {
         Self::MissedUpdate,
         Self::Minority,
         Self::Partition,
+        Self::UnabsorbedWrite,
         Self::LastingLoss,
         Self::Kill,
         Self::Pause,
@@ -155,7 +158,7 @@ impl Trial {
             Self::StalledHolder => FaultKind::StalledHolder,
             Self::SingleLoss | Self::LastingLoss => FaultKind::LostResponses,
             Self::Minority => FaultKind::Minority,
-            Self::Partition => FaultKind::Partition,
+            Self::Partition | Self::UnabsorbedWrite => FaultKind::Partition,
             Self::Kill => FaultKind::Kill,
             Self::Pause => FaultKind::Pause,
         }
@@ -172,6 +175,11 @@ impl Trial {
 
     pub(super) const fn is_outage(self) -> bool {
         matches!(self, Self::Minority | Self::Partition | Self::Kill | Self::Pause)
+    }
+
+    /// The number of runs after which its hits count. A race needs several, because the read can lose it.
+    pub(super) const fn runs_min(self) -> u32 {
+        if matches!(self, Self::UnabsorbedWrite) { 4 } else { 1 }
     }
 
     /// Whether one hit keeps a client waiting for a large part of its timeout.

@@ -136,6 +136,10 @@ impl Goals {
 
     /// Credits what a run has hit.
     pub(super) fn credit(&mut self, baseline: &Baseline, run: &Tracked) {
+        if self.runs_in_round + 1 < self.trial.runs_min() {
+            self.runs_in_round += 1;
+            return;
+        }
         let work = self.pending.len() + self.extra_keys.len();
         let (mut played, mut seen, mut sensitive) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());

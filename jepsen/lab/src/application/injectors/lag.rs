@@ -69,12 +69,15 @@ impl Lag {
         }
     }
 
-    /// The nodes to cut off for a call's key, without its leader. Empty if the key has too many primaries for that.
+    /// The nodes to cut off for a call's key. Empty if the key has too many primaries for that.
     async fn minority_for(&self, call: &Call) -> Vec<usize> {
         if let Some(replica) = self.lone_replica {
             return vec![replica];
         }
         let (primaries, side) = (self.testbed.primaries(call).await, self.separation.minority());
+        if self.separation.cuts_off_leader() {
+            return vec![primaries[0]];
+        }
         let stand_ins = self.testbed.cluster.ids().into_iter().filter(|it| !primaries.contains(it));
         let followers = primaries.iter().skip(1).take(side.primaries).copied();
         followers.chain(stand_ins).take(side.nodes()).collect()
@@ -118,6 +121,9 @@ impl Lag {
                 // Eventual writes have no position in the log to wait for.
                 sleep(CATCH_UP_TIME).await;
                 testbed.wait_for_catch_up(minority[0], call.keyspace(), RECONNECT_TIME).await;
+                // The previous partition may have changed the leader.
+                let current = self.minority_for(call).await;
+                let minority = if current.is_empty() { minority } else { current };
                 testbed.disrupt(Disruption::Isolate(minority.clone()), FAULT_TIME).await;
                 self.minority.send_replace(minority);
                 state.partitions += 1;
@@ -160,7 +166,7 @@ impl Injector for Lag {
         } else {
             aim.is_target && self.misses_write(call).await
         };
-        if is_affected && is_write == cuts_off_writer {
+        if is_affected && is_write == cuts_off_writer && !self.separation.cuts_off_leader() {
             let fault = self.lone_replica.map_or("minority side", |_| "the replica lags");
             return Route::affected(self.minority.borrow()[0], fault);
         }

@@ -95,7 +95,8 @@ pub(super) fn create(
         | Trial::MissedUpdate
         | Trial::MinorityRead
         | Trial::MinorityWrite
-        | Trial::HintedWrite => {
+        | Trial::HintedWrite
+        | Trial::UnabsorbedWrite => {
             let separation = Separation::of(trial).expect("the table has these trials");
             Box::new(lag::Lag::new(plan, separation, testbed))
         }

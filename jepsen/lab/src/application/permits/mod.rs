@@ -1,6 +1,8 @@
 //! Derives from the levels of a write and a read which fault can make the read miss the write. Pure code.
 //!
-//! A read can miss a write if a partition has one side that serves the write, and another that serves the read.
+//! A read can miss a write if a partition has one side that serves the write, and another that serves the read, or
+//! if it keeps an eventual write from the log that the read uses.
+//!
 //! [`SEPARATIONS`] lists such partitions, and `quorate-availability` decides what a side serves.
 
 #[cfg(test)]
@@ -19,6 +21,7 @@ const PRIMARIES: usize = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Demand {
     pub(super) is_write: bool,
+    pub(super) is_fenced: bool,
     /// Any of these levels will do. Empty if it needs the whole cluster.
     pub(super) levels: Vec<Level>,
 }
@@ -47,11 +50,13 @@ pub(super) const SPLIT_MAJORITY: Side = side(2, 1);
 pub(super) const LONE_REPLICA: Side = side(1, 0);
 
 /// A pair of levels gets the first of these that serves both.
-pub(super) const SEPARATIONS: [Separation; 4] = [
+pub(super) const SEPARATIONS: [Separation; 5] = [
     Separation { trial: Trial::MissedCreation, writer: side(2, 0), reader: LONE_REPLICA },
     Separation { trial: Trial::MinorityRead, writer: side(2, 1), reader: side(1, 2) },
     Separation { trial: Trial::MinorityWrite, writer: side(1, 2), reader: side(2, 1) },
     Separation { trial: Trial::HintedWrite, writer: side(0, 3), reader: side(3, 0) },
+    // Both are on the same side, but use different stores.
+    Separation { trial: Trial::UnabsorbedWrite, writer: side(2, 0), reader: side(2, 0) },
 ];
 
 const fn side(primaries: usize, stand_ins: usize) -> Side {
@@ -96,7 +101,16 @@ impl Separation {
 
     /// Whether a read on one side succeeds after a write on the other.
     pub(super) fn separates(self, write: &Demand, read: &Demand) -> bool {
-        self.writer.serves(write) && self.reader.serves(read)
+        let bypasses_log = write.levels.iter().any(Level::is_eventual);
+        let needs_log = !read.is_fenced && !read.levels.iter().all(Level::is_eventual);
+        (!self.cuts_off_leader() || bypasses_log && needs_log)
+            && self.writer.serves(write)
+            && self.reader.serves(read)
+    }
+
+    /// Whether it cuts off the leader alone, which gets neither request.
+    pub(super) const fn cuts_off_leader(self) -> bool {
+        self.writer.primaries + self.reader.primaries > PRIMARIES
     }
 
     /// Whether the write is on the side without a majority of the primaries.

@@ -6,7 +6,11 @@ const CONSISTENCY: &str = include_str!("../../../../../docs/reference/consistenc
 
 fn demand(is_write: bool, level: &str) -> Demand {
     let ladder: quorate_types::Ladder = level.parse().unwrap();
-    Demand { is_write, levels: ladder.rungs().iter().map(|rung| rung.level).collect() }
+    Demand {
+        is_write,
+        is_fenced: false,
+        levels: ladder.rungs().iter().map(|rung| rung.level).collect(),
+    }
 }
 
 fn trial_for(write: &str, read: &str) -> Option<Trial> {
@@ -51,6 +55,13 @@ fn a_ladder_permits_what_its_weakest_rung_does() {
     let (write, read) = ("linearizable@200ms > eventual:one", "linearizable@200ms > stale");
     assert_eq!(trial_for(write, "linearizable"), Some(Trial::MinorityWrite));
     assert_eq!(trial_for("linearizable", read), Some(Trial::MissedCreation));
+}
+
+#[test]
+fn a_fence_sees_only_a_strict_quorum() {
+    let fenced = Demand { is_fenced: true, ..demand(false, "linearizable") };
+    let can_miss = |write| SEPARATIONS.iter().any(|it| it.separates(&demand(true, write), &fenced));
+    assert_eq!(["eventual:quorum", "eventual:quorum,strict"].map(can_miss), [true, false]);
 }
 
 #[test]
