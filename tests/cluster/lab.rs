@@ -115,6 +115,29 @@ async fn store_that_replicates_late_fails_the_check() {
     assert!(results["calls"]["ok"].as_u64().unwrap() > 100, "{results}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs python"]
+async fn quorum_register_needs_read_repair() {
+    let python = crate::tools::python("sys");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/jepsen/lab/examples/quorum_register.py");
+    let client = format!("--client={python} -B {script} client");
+    let line = format!("{RUN} --nodes=3 --nemesis=halves --time=40s");
+    for (flag, code) in [("", 0), ("--no-read-repair", 1)] {
+        let node = format!("--node={python} -B {script} node {flag}");
+        let results = LabRun::new().expect(code, &line, &[&node, &client]).await;
+        assert_eq!(results["check"]["verdict"] == "valid", code == 0, "{results}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn register_at_a_sloppy_quorum_shows_its_anomaly() {
+    let line = format!("{RUN} --level=eventual:quorum --nemesis=halves --time=20s");
+    let results = LabRun::new().expect(1, &line, &[]).await;
+    let headline = results["headline"].as_str().unwrap();
+    assert!(headline.ends_with("not linearizable, which eventual:quorum permits"), "{results}");
+}
+
 /// Returns the output of `ip`, or `None` if it cannot be run or fails.
 fn ip(arguments: &[&str]) -> Option<String> {
     let output = std::process::Command::new("ip").args(arguments).output().ok()?;
