@@ -1,4 +1,4 @@
-// Run with `.ci/clients typescript`, which copies this directory to target/ci and installs the linters there.
+// Run with `.ci/clients typescript console`, which copies this directory to target/ci and installs the linters there.
 import js from "@eslint/js";
 import { defineConfig } from "eslint/config";
 import ts from "typescript-eslint";
@@ -19,4 +19,6 @@ export default defineConfig(
       "@typescript-eslint/require-await": "off",
     },
   },
+  // The console's scripts. The type checker knows the browser's globals.
+  { files: ["*.js"], rules: { "no-undef": "off" } },
 );

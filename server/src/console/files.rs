@@ -23,19 +23,30 @@ files! {
     "/": HTML, "index.html";
     "/console/style.css": CSS, "style.css";
     "/console/icon.svg": SVG, "icon.svg";
-    "/console/main.js": SCRIPT, "main.js";
-    "/console/page.js": SCRIPT, "page.js";
+    "/console/actions.js": SCRIPT, "actions.js";
+    "/console/changes.js": SCRIPT, "changes.js";
     "/console/cluster.js": SCRIPT, "cluster.js";
-    "/console/levels.js": SCRIPT, "levels.js";
-    "/console/keys.js": SCRIPT, "keys.js";
-    "/console/ranges.js": SCRIPT, "ranges.js";
     "/console/configuration.js": SCRIPT, "configuration.js";
-    "/console/rollout.js": SCRIPT, "rollout.js";
+    "/console/dom.js": SCRIPT, "dom.js";
     "/console/flags.js": SCRIPT, "flags.js";
-    "/console/partitions.js": SCRIPT, "partitions.js";
+    "/console/format.js": SCRIPT, "format.js";
     "/console/heat.js": SCRIPT, "heat.js";
+    "/console/key.js": SCRIPT, "key.js";
+    "/console/keys.js": SCRIPT, "keys.js";
+    "/console/levels.js": SCRIPT, "levels.js";
+    "/console/loader.js": SCRIPT, "loader.js";
+    "/console/main.js": SCRIPT, "main.js";
     "/console/metrics.js": SCRIPT, "metrics.js";
+    "/console/pager.js": SCRIPT, "pager.js";
+    "/console/partitions.js": SCRIPT, "partitions.js";
+    "/console/ranges.js": SCRIPT, "ranges.js";
+    "/console/requests.js": SCRIPT, "requests.js";
+    "/console/rollout.js": SCRIPT, "rollout.js";
+    "/console/search.js": SCRIPT, "search.js";
+    "/console/session.js": SCRIPT, "session.js";
     "/console/traffic.js": SCRIPT, "traffic.js";
+    "/console/value.js": SCRIPT, "value.js";
+    "/console/view.js": SCRIPT, "view.js";
 }
 
 /// Serves the file at a path, or `304 Not Modified` if the browser's ETag matches.

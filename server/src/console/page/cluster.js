@@ -1,33 +1,40 @@
 // The cluster overview: problems and their fixes, then the nodes by region and zone.
 
+import { command, el } from "./dom.js";
+import { bytes, counted, span } from "./format.js";
 import { levels } from "./levels.js";
 import { metrics } from "./metrics.js";
-import { fetchData, bytes, command, counted, el, show, span } from "./page.js";
+
+/** @import { Advice, NodeStatus, Notice, Remedy, Status } from "./types.js" */
+/** @import { View } from "./view.js" */
+/** A certificate file, and the seconds until it expires. @typedef {{ file: string, left: number }} Certificate */
 
 /** A certificate that expires within this many seconds gets a notice. */
 const CERTIFICATE_SOON = 30 * 86400;
 
-export async function cluster(_, signal) {
-  const [{ status, served, advice }, ends] = await Promise.all([fetchData("cluster", "", signal), metrics("certificate_expiry_timestamp_seconds", signal)]);
-  const certificates = [...ends.values()].map(({ file, value }) => ({ file, left: value - Date.now() / 1000 })).sort((one, other) => one.file.localeCompare(other.file));
+/** `#/`. @param {View} view */
+export async function cluster(view) {
+  const [found, ends] = await Promise.all([view.fetch("cluster"), metrics(view, "certificate_expiry_timestamp_seconds")]);
+  const { status, advice } = found;
+  const certificates = ends.map(({ labels, value }) => ({ file: labels.file, left: value - Date.now() / 1000 })).sort((one, other) => one.file.localeCompare(other.file));
   advice.notices.push(...certificates.filter(({ left }) => left < CERTIFICATE_SOON).map(({ file, left }) => ({
     urgency: left > 0 ? "soon" : "now",
     text: `${file} of node ${status.answered_by} ${expiryText(left)}.`,
     remedies: [{ what: "Put a new certificate in the node's certificate directory; no restart is needed. List the current ones:", command: "quorate cert list" }],
   })));
-  document.title = `${status.cluster} · Quorate`;
-  document.getElementById("seen").textContent = `${status.cluster}, as seen by node ${status.answered_by}`;
   const isSettled = ["enough", "unknown"].includes(advice.verdict);
   const { reasons, remedies, verdict } = advice;
   const capacity = { urgency: verdict === "add" ? "soon" : "note", text: reasons.join(" "), remedies };
-  show(headline(advice), notices(isSettled ? advice.notices : [capacity, ...advice.notices]),
-    nodes(status, isSettled && capacity.text, certificates), levels(status, served));
+  view.show(status.cluster, headline(advice), notices(isSettled ? advice.notices : [capacity, ...advice.notices]),
+    nodes(status, isSettled && capacity.text, certificates), levels(view, found));
 }
 
+/** @param {number} seconds */
 function expiryText(seconds) {
   return seconds > 0 ? `expires in ${span(seconds)}` : "has expired";
 }
 
+/** @param {Advice} advice */
 function headline(advice) {
   // The first sentence is the cluster's state, and the rest are its consequences.
   const [state, ...rest] = advice.headline.split(/(?<=\.) /);
@@ -36,13 +43,15 @@ function headline(advice) {
     el("div", {}, el("h1", {}, state), el("p", {}, rest.join(" "))));
 }
 
+/** @param {Notice[]} list */
 function notices(list) {
-  const remedy = (one) => el("div", { class: "remedy" }, one.what, one.command && command(one.command));
+  const remedy = (/** @type {Remedy} */ one) => el("div", { class: "remedy" }, one.what, one.command && command(one.command));
   const items = list.map((notice) => el("li", { class: `card ${notice.urgency}` },
     el("h3", {}, notice.text), notice.remedies.map(remedy)));
   return items.length > 0 && el("ul", { class: "notices" }, items);
 }
 
+/** @param {Status} status @param {string | false} capacity @param {Certificate[]} certificates */
 function nodes(status, capacity, certificates) {
   const zones = Map.groupBy(status.nodes, (node) => node.region ? `Region ${node.region}, zone ${node.zone}` : `Zone ${node.zone}`);
   const groups = [...zones].sort(([one], [other]) => one.localeCompare(other)).map(([zone, members]) =>
@@ -53,18 +62,21 @@ function nodes(status, capacity, certificates) {
     el("h2", {}, counted(status.nodes.length, "node")), capacity && el("p", {}, capacity), groups);
 }
 
+/** @param {NodeStatus} node */
 function state(node) {
   if (!node.reachable) return ["none", "unreachable"];
   if (node.trouble) return ["now", node.alarms.length ? "alarm raised" : "not serving"];
   return node.draining ? ["soon", "serving, draining"] : ["all", "serving"];
 }
 
+/** @param {NodeStatus} node @param {Certificate[]} certificates */
 function card(node, certificates) {
   const [sign, word] = state(node);
-  const fact = (name, text, isWrong) => [el("dt", {}, name), el("dd", { class: isWrong && "wrong" }, text)];
+  /** @param {string} name @param {string} text */
+  const fact = (name, text, isWrong = false) => [el("dt", {}, name), el("dd", { class: isWrong && "wrong" }, text)];
   const facts = node.reachable && [
     fact("Replicas", `${node.ranges}, leading ${node.leaders}`),
-    fact("Apply lag", counted(node.apply_lag, "entry").replace("entrys", "entries"), node.apply_lag > 1000),
+    fact("Apply lag", counted(node.apply_lag, "entry", "entries"), node.apply_lag > 1000),
     fact("Disk", node.disk_total_bytes
       ? `${bytes(node.disk_free_bytes)} free of ${bytes(node.disk_total_bytes)}` : "unknown",
       node.disk_free_bytes * 10 < node.disk_total_bytes),
@@ -76,5 +88,5 @@ function card(node, certificates) {
   ];
   return el("article", { class: `card node${node.reachable ? "" : " away"}` },
     el("header", {}, el("span", { class: `sign ${sign}` }), el("h3", {}, `Node ${node.id}`), el("span", {}, word)),
-    el("dl", {}, fact("Address", node.endpoint), facts || []));
+    el("dl", {}, fact("Address", node.endpoint), facts));
 }

@@ -1,87 +1,139 @@
-// The configuration page: the steps of a prefix, the changes in each, and rollback.
+// The configuration page: the prefixes, the steps of one with their changes, rollback, and the history of a setting.
 
-import { chooser, readable } from "./keys.js";
-import { action, fetchDataOrError, bytes, command, counted, el, show, table, text, time, errorMessage } from "./page.js";
+import { action, change } from "./actions.js";
+import { differences } from "./changes.js";
+import { command, el, note, section, table, warning } from "./dom.js";
+import { counted, href, text, time } from "./format.js";
+import { paged, pagedList } from "./pager.js";
 import { failedRollouts, rolloutStatus } from "./rollout.js";
+import { chooseKeyspace, searchForm } from "./search.js";
+import { valueLine } from "./value.js";
 
-/** The refresh interval, in milliseconds. */
-const REFRESH_MS = 10000;
-const ROLLOUT_REFRESH_MS = 2000;
-const SIGNS = { same: " ", gone: "−", new: "+" };
+/** @import { Child, Loaded, Setting, Step, Target } from "./types.js" */
+/** @import { View } from "./view.js" */
 
-/** `#/config/KEYSPACE/PREFIX/STEP/back`; `secrets` instead of `back` rolls secrets back too. */
-export async function configuration([keyspace = "", prefix, step = "", back = ""], signal) {
-  const { here, head } = await chooser("config", "Configuration", keyspace, prefix ?? "", signal);
-  if (!here) return REFRESH_MS;
-  if (prefix === undefined) {
-    show(head, prefixes(here, await fetchDataOrError("prefixes", `keyspace=${here}`, signal)));
-    return REFRESH_MS;
+/** The refresh interval of a prefix's status, in milliseconds. */
+const STATUS_REFRESH_MS = 700;
+/** The refresh interval of everything else, in milliseconds. Steps are also loaded whenever the status changes. */
+const REFRESH_MS = 5000;
+/** Stands for the empty prefix in an address. No prefix starts with a slash. */
+const ALL_KEYS = "/";
+
+/** `#/config/KEYSPACE/PREFIX/STEP/back`; `secrets` instead of `back` rolls secrets back too. @param {View} view */
+export async function configuration(view) {
+  const keyspace = await chooseKeyspace(view, "Configuration");
+  if (!keyspace) return REFRESH_MS;
+  const typed = view.word(1);
+  const prefix = typed === ALL_KEYS ? "" : typed;
+  const target = { keyspace: keyspace.name, prefix, link: href("config", keyspace.name, typed), name: prefix || "all keys" };
+  const content = typed === "" ? await prefixes(view, target) : await prefixPage(view, target);
+  view.show("Configuration", el("h1", {}, "Configuration"), searchForm("config", keyspace.field, "Prefix or setting", view.segment(1)),
+    el("p", { class: "more" }, el("a", { href: `${href("compare", keyspace.name)}?prefix=${encodeURIComponent(prefix)}` }, "Compare environments or steps …")),
+    content);
+  return typed === "" ? REFRESH_MS : STATUS_REFRESH_MS;
+}
+
+/** Lists the prefixes with steps that start with the target's. @param {View} view @param {Target} target */
+async function prefixes(view, { keyspace, prefix }) {
+  const found = await view.fetchOrError("prefixes", { keyspace, prefix });
+  if ("error" in found) return warning(found.error);
+  if (found.prefixes.length === 0) {
+    return [note("No configuration has been applied here. To see how to apply a file or a directory:"), command("quorate config apply --help")];
   }
-  const target = {
-    query: `keyspace=${encodeURIComponent(here)}&prefix=${encodeURIComponent(readable(prefix))}`,
-    link: `#/config/${here}/${prefix}`,
-    name: readable(prefix) || "all keys",
-  };
-  const found = await fetchDataOrError("steps", `${target.query}&step=${step}&back=${back}`, signal);
-  const status = found.status && rolloutStatus(here, readable(prefix), found.status, found.staged && staged(found.staged));
-  const failed = found.failed?.length > 0 && failedRollouts(found.failed);
-  if (found.error) show(head, errorMessage(found.error));
-  else if (found.steps.length === 0) show(head, status, emptyState(), failed);
-  else show(head, step === "" && status, found.back ? rollbackPreview(target, found, back) : changed(target, found), steps(target, found), failed);
-  return found.status?.rollout?.running ? ROLLOUT_REFRESH_MS : REFRESH_MS;
+  const link = (/** @type {string} */ name) => el("a", { href: href("config", keyspace, name || ALL_KEYS) }, name || "(all keys)");
+  return section("Prefixes with steps", pagedList(view, "prefixes", found.prefixes, (page) => el("p", { class: "folders" }, page.map(link))),
+    found.cut && warning("There are more. Type the start of a prefix to find them."));
 }
 
-function emptyState() {
-  return [el("p", { class: "delivered" }, "No configuration has been applied here. To apply the files of a directory:"), command("quorate config apply app ./app")];
+/**
+ * Loads the steps, unless they were loaded a moment ago with the same status.
+ * @param {View} view
+ * @param {Target} target
+ * @param {Loaded<"status"> | { error: string }} status
+ */
+async function loadSteps(view, { keyspace, prefix }, status) {
+  /** @type {{ version?: string, at: number, found?: Loaded<"steps"> | { error: string } }} */
+  const last = view.remembered("steps", { at: 0 });
+  const version = JSON.stringify([location.hash, "error" in status ? status : [status.step, status.drift]]);
+  if (!last.found || last.version !== version || performance.now() - last.at > REFRESH_MS) {
+    const parameters = { keyspace, prefix, step: view.word(2), back: view.word(3), steps: view.option("steps"), changes: view.option("changes") };
+    last.found = await view.fetchOrError("steps", parameters);
+    [last.version, last.at] = [version, performance.now()];
+  }
+  return last.found;
 }
 
-function prefixes(keyspace, found) {
-  if (found.error) return errorMessage(found.error);
-  if (found.prefixes.length === 0) return emptyState();
-  return el("section", {}, el("h2", {}, "Prefixes with steps"), el("p", { class: "folders" }, found.prefixes.map((prefix) =>
-    el("a", { href: `#/config/${keyspace}/${encodeURIComponent(prefix)}` }, prefix || "(all keys)"))));
-}
-
-function changed(target, { step, steps: all, changes }) {
-  return el("section", {}, el("h2", {}, `Changes in step ${step}`),
-    differences(changes, all.find((one) => one.number === step)?.keys),
-    el("p", { class: "more" }, el("a", { href: `${target.link}/${step}/back` }, `Preview rollback to step ${step} …`)));
-}
-
-function staged({ author, changes, keys }) {
-  return el("section", {}, el("h2", {}, "Staged changes"), el("p", { class: "delivered" }, `By ${author}.`), differences(changes, keys));
-}
-
-function rollbackPreview(target, { step, back, changes, status }, scope) {
-  const isBlocked = Boolean(status.rollout?.running);
-  return el("section", {}, el("h2", {}, `Changes from rolling back to step ${step}`),
-    differences(changes, back.keys),
-    back.withheld.length > 0 && el("p", { class: "delivered" }, "These secrets keep their current values:", back.withheld.map((key) => [" ", text(key)]), ". ",
-      el("a", { href: `${target.link}/${step}/secrets` }, "Restore them too …")),
-    isBlocked && el("p", { class: "delivered" }, el("a", { href: target.link }, `Rollout ${status.rollout.id}`), " is running. Wait for it, or abort it."),
-    !isBlocked && back.keys > 0 && el("p", { class: "more" }, action("Roll back", `Roll ${target.name} back to step ${step}? It changes ${counted(back.keys, "key")} at once.`,
-      `roll-back?${target.query}&step=${step}&back=${encodeURIComponent(scope)}&seen=${back.seen}&message=from%20the%20console`, target.link)));
-}
-
-function differences(changes, count) {
-  if (changes.length === 0) return el("p", { class: "quiet" }, "No changes.");
-  const line = ([kind, words]) => el("span", { class: kind }, kind === "skipped" ? `  … ${counted(words, "line")}` : `${SIGNS[kind]} ${words}`);
-  const summary = ({ before_bytes: before, after_bytes: after }) =>
-    (before === null ? `added, ${bytes(after)}` : after === null ? "removed" : `changed, ${bytes(before)} to ${bytes(after)}`);
+/** @param {View} view @param {Target} target @returns {Promise<Child>} */
+async function prefixPage(view, target) {
+  const status = await view.fetchOrError("status", { keyspace: target.keyspace, prefix: target.prefix, staged: view.option("staged") });
+  const found = await loadSteps(view, target, status);
+  if ("error" in found) return warning(found.error);
+  if ("setting" in found && found.setting) return settingHistory(view, target, found.setting, found.source);
+  const state = "error" in status ? warning(status.error) : view.word(2) === "" && rolloutStatus(view, target, status);
+  const failed = "failed" in status && failedRollouts(view, status.failed);
+  if ("setting" in found) return [state, await prefixes(view, target), failed];
+  const changes = differences(view, "changes", found.changes, found.source);
+  const mayWrite = "may_write" in status && status.may_write;
   return [
-    changes.map((change) => el("article", { class: "card value" },
-      el("header", {}, el("strong", { class: "stored" }, text(change.key)), summary(change)),
-      change.lines && el("pre", { class: "lines", tabindex: 0 }, change.lines.map(line)))),
-    count > changes.length && el("p", { class: "delivered" }, `And ${counted(count - changes.length, "more key")}.`),
+    state,
+    found.back ? section(`Changes from rolling back to step ${found.step}`, changes,
+      rollback(view, target, found.step, found.back, found.changes.page.total ?? 0, "error" in status ? undefined : status))
+      : section(`Changes in step ${found.step}`, changes,
+        mayWrite && el("p", { class: "more" }, el("a", { href: `${target.link}/${found.step}/back` }, `Preview rollback to step ${found.step} …`))),
+    section("Steps", paged(view, "steps", found.page, found.steps.length,
+      table("Steps", ["Step", "Time", "Author", "Message", "Keys"], found.steps.map((step) => el("tr", { "aria-current": step.number === found.step && "true" },
+        stepCells(step, `${target.link}/${step.number}?steps=${found.page.offset ?? 0}`), el("td", { class: "number" }, step.keys))), ["Keys"]))),
+    failed,
   ];
 }
 
-function steps(target, found) {
-  const row = (step) => el("tr", { "aria-current": step.number === found.step && "true" },
-    el("th", { scope: "row" }, el("a", { href: `${target.link}/${step.number}` }, step.number)),
-    el("td", { class: "when" }, time(step.time_ms * 1000)),
+/**
+ * @param {View} view
+ * @param {Target} target
+ * @param {number} step
+ * @param {{ withheld: import("./types.js").Stored[], seen: string }} back
+ * @param {number} keys The number of keys that would change.
+ * @param {Loaded<"status"> | undefined} status
+ */
+function rollback(view, { keyspace, prefix, link, name }, step, back, keys, status) {
+  const rollout = status?.rollout?.running ? status.rollout : undefined;
+  const run = async () => {
+    const preview = location.hash;
+    const effect = await change("roll-back", { keyspace, prefix, step, back: view.word(3), seen: back.seen, message: "from the console" });
+    if (location.hash === preview) location.hash = link;
+    return `Rolled ${name} back to step ${step}. ${effect}`;
+  };
+  return [
+    back.withheld.length > 0 && note("These secrets stay as they are now: ", back.withheld.map(text).join(", "), ". ", el("a", { href: `${link}/${step}/secrets` }, "Roll them back too …")),
+    rollout && note(el("a", { href: link }, `Rollout ${rollout.id}`), " is running. Wait for it, or abort it."),
+    el("p", { class: "more" }, action({
+      isAllowed: Boolean(status?.may_write) && !rollout && keys > 0,
+      label: "Roll back",
+      subject: `configuration ${name}`,
+      question: `Roll ${name} back to step ${step}? It changes ${counted(keys, "key")} at once.`,
+      what: `roll ${name} back to step ${step}`,
+      run,
+    })),
+  ];
+}
+
+/** Renders the number, time, author and message of a step. @param {Step} step @param {string} [link] */
+export function stepCells(step, link) {
+  return [
+    el("th", { scope: "row" }, link ? el("a", { href: link }, step.number) : step.number),
+    el("td", {}, time(step.time)),
     el("td", {}, step.author),
-    el("td", {}, step.message, step.kind === "rollback" && el("small", {}, step.restored ? `rollback to step ${step.restored}` : "reverts the previous step")),
-    el("td", { class: "number" }, step.keys));
-  return el("section", {}, el("h2", {}, "Steps"), table("Steps", ["Step", "Time", "Author", "Message", "Keys"], found.steps.map(row), ["Keys"]));
+    el("td", { class: "message" }, step.message,
+      step.kind === "rollback" && el("small", {}, step.restored === null ? "reverts the previous step" : `rollback to step ${step.restored}`)),
+  ];
+}
+
+/** @param {View} view @param {Target} target @param {Setting} setting @param {string} source */
+function settingHistory(view, { keyspace }, { prefix, name, versions, page }, source) {
+  const link = href("config", keyspace, prefix || ALL_KEYS);
+  const rows = versions.map(({ step, value }) => el("tr", {},
+    step ? stepCells(step, `${link}/${step.number}`) : el("td", { colspan: 4, class: "quiet" }, "Written outside a step"),
+    el("td", {}, value ? valueLine({ value, source, name }) : el("em", {}, "removed"))));
+  return section(`History of ${prefix}${name}`, note("A setting of ", el("a", { href: link }, prefix || "all keys"), "."),
+    paged(view, "steps", page, rows.length, table("History", ["Step", "Time", "Author", "Message", "Value"], rows)));
 }

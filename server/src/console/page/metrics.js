@@ -1,24 +1,30 @@
 // Reads this node's metrics from its Prometheus endpoint.
 
-import { send } from "./page.js";
+import { send } from "./requests.js";
 
-/** Returns the series whose names match the pattern `names`, keyed by name and labels. */
-export async function metrics(names, signal) {
-  const all = await (await send("metrics", { signal })).text();
-  const found = new Map();
-  for (const [, id, name, labels = "", value] of all.matchAll(new RegExp(`^(quorate_(${names})(?:\\{(.*)\\})?) (\\S+)$`, "gm"))) {
-    const pairs = [...labels.matchAll(/(\w+)="([^"]*)"/g)].map(([, label, text]) => [label, text]);
-    found.set(id, { ...Object.fromEntries(pairs), name, value: Number(value) });
-  }
-  return found;
+/** @import { Series } from "./types.js" */
+/** @import { View } from "./view.js" */
+
+/** Returns the series whose names match the pattern `names`. @param {string} exposition @param {string} names @returns {Series[]} */
+export function parseMetrics(exposition, names) {
+  const lines = [...exposition.matchAll(new RegExp(`^(quorate_(${names})(?:\\{(.*)\\})?) (\\S+)$`, "gm"))];
+  return lines.map(([, id, name, labels = "", value]) => {
+    const pairs = [...labels.matchAll(/(\w+)="([^"]*)"/g)].map(([, label, text]) => /** @type {const} */ ([label, text]));
+    return { id, name, labels: Object.fromEntries(pairs), value: Number(value) };
+  });
 }
 
-/** Estimates a quantile in seconds from a histogram's buckets. Returns undefined if they are empty. */
+/** Fetches the series whose names match the pattern `names`. @param {View} view @param {string} names */
+export async function metrics(view, names) {
+  return parseMetrics(new TextDecoder().decode(await send("metrics", { signal: view.signal })), names);
+}
+
+/** Estimates a quantile in seconds from a histogram's buckets; NaN if they are empty. @param {Series[]} buckets @param {number} share */
 export function quantile(buckets, share) {
   const wanted = share * (buckets.at(-1)?.value ?? 0);
-  if (wanted === 0) return undefined;
+  if (!wanted) return NaN;
   const at = buckets.findIndex((bucket) => bucket.value >= wanted);
-  const [low, high] = [buckets[at - 1] ?? { le: 0, value: 0 }, buckets[at]];
-  if (high.le === "+Inf") return Number(low.le);
-  return Number(low.le) + (high.le - low.le) * (wanted - low.value) / (high.value - low.value);
+  const [low, high] = [at > 0 ? buckets[at - 1] : { labels: { le: "0" }, value: 0 }, buckets[at]];
+  const [from, to] = [Number(low.labels.le), Number(high.labels.le)];
+  return high.labels.le === "+Inf" ? from : from + (to - from) * (wanted - low.value) / (high.value - low.value);
 }

@@ -1,68 +1,68 @@
 // The status on a prefix's configuration page: its latest rollout, its instances and its drift.
 
-import { action, command, counted, el, errorMessage, quoted, span, table, time } from "./page.js";
+import { action, change } from "./actions.js";
+import { differences } from "./changes.js";
+import { command, el, note, section, table } from "./dom.js";
+import { href, quoted, time } from "./format.js";
+import { pagedList } from "./pager.js";
 
-/** Maximum number of instances, and of drifted keys, that are listed. */
-const ROWS_MAX = 100;
+/** @import { Instance, Loaded, Rollout, Target } from "./types.js" */
+/** @import { View } from "./view.js" */
 
-/** Renders the status of `prefix`, in the form that `quorate config status --output json` prints. */
-export function rolloutStatus(keyspace, prefix, status, stagedChanges) {
-  if (status.error) return errorMessage(status.error);
-  const abort = (id) => [
-    el("p", {}, action("Abort", `Abort rollout ${id}? Updated instances return to the applied version.`,
-      `abort?keyspace=${encodeURIComponent(keyspace)}&prefix=${encodeURIComponent(prefix)}&id=${id}`)),
-    command(`quorate config abort --keyspace=${quoted(keyspace)} -- ${quoted(prefix)}`),
-  ];
+/** Renders what `quorate config status` prints. @param {View} view @param {Target} target @param {Loaded<"status">} status */
+export function rolloutStatus(view, target, status) {
+  const { rollout, staged, drift } = status;
+  const driftRow = (/** @type {{ key: string, change: string }} */ one) => el("tr", {},
+    el("th", { scope: "row" }, el("a", { href: href("config", target.keyspace, target.prefix.replace(/([^/])$/, "$1/") + one.key) }, one.key)),
+    el("td", {}, one.change));
   return [
-    status.rollout && progress(status.rollout, abort),
-    stagedChanges,
-    status.instances.length > 0 && instances(status.instances),
-    status.drift.length > 0 && drift(status),
+    rollout && progress(target, rollout, status.may_write),
+    staged && section("Staged changes", note(`By ${staged.author}.`), differences(view, "staged", staged.changes, status.source)),
+    status.instances.length > 0 && instances(view, status.instances),
+    drift.length > 0 && section(`Drift from step ${status.step}`, pagedList(view, "drift", drift, (page) => table("Drift", ["Key", "Change"], page.map(driftRow)))),
   ];
 }
 
-/** Renders the rollouts that were rolled back. */
-export function failedRollouts(all) {
-  const row = (rollout) => el("tr", {},
+/** Renders the rollouts that were rolled back. @param {View} view @param {Rollout[]} all */
+export function failedRollouts(view, all) {
+  const row = (/** @type {Rollout} */ rollout) => el("tr", {},
     el("th", { scope: "row" }, rollout.id),
-    el("td", { class: "when" }, time(rollout.time_ms * 1000)),
+    el("td", {}, time(rollout.time)),
     el("td", {}, rollout.author),
-    el("td", {}, rollout.message, el("small", {}, rollout.summary)));
-  return el("section", {}, el("h2", {}, "Failed rollouts"), truncatedTable("Failed rollouts", ["Rollout", "Time", "Author", "Outcome"], all, row));
+    el("td", { class: "message" }, rollout.message, el("small", {}, rollout.summary)));
+  return all.length > 0 && section("Failed rollouts",
+    pagedList(view, "failed", all, (page) => table("Failed rollouts", ["Rollout", "Time", "Author", "Outcome"], page.map(row))));
 }
 
-function progress(rollout, abort) {
-  return el("section", {}, el("h2", {}, `Rollout ${rollout.id}`),
+/** @param {Target} target @param {Rollout} rollout @param {boolean} mayWrite */
+function progress({ keyspace, prefix, name }, rollout, mayWrite) {
+  const subject = `rollout ${rollout.id} of ${name}`;
+  const abort = action({
+    isAllowed: mayWrite && rollout.running,
+    label: "Abort",
+    subject,
+    question: `Abort ${subject}? Updated instances return to the applied version.`,
+    what: `abort ${subject}`,
+    run: async () => `Aborted ${subject}. ${await change("abort", { keyspace, prefix, id: rollout.id })}`,
+  });
+  return section(`Rollout ${rollout.id}`,
     el("ul", { class: "notices" }, el("li", { class: rollout.state === "rolled_back" ? "card now" : "card" },
-      el("p", {}, el("strong", {}, rollout.summary[0].toUpperCase() + rollout.summary.slice(1))),
+      el("p", {}, el("strong", {}, rollout.summary.charAt(0).toUpperCase() + rollout.summary.slice(1))),
       rollout.message && el("p", {}, rollout.message),
-      el("p", { class: "quiet" }, `Stages: ${rollout.stages.join(" → ")}. Bake time: ${span(rollout.bake_ms / 1000)}.`),
-      rollout.running && abort(rollout.id))));
+      el("p", { class: "quiet" }, `Stages: ${rollout.stages.join(" → ")}. Bake time: ${rollout.bake}.`),
+      abort && [el("p", { class: "more" }, abort), command(`quorate config abort --keyspace ${keyspace} -- ${quoted(prefix)}`)])));
 }
 
-function instances(all) {
-  const counts = new Map();
-  for (const { version } of all) counts.set(version, (counts.get(version) ?? 0) + 1);
-  const failedFirst = [...all].sort((one, other) => one.healthy - other.healthy || other.rollout - one.rollout || one.step - other.step);
-  const row = ({ name, host, layers, version, healthy, detail }) => el("tr", {},
+/** @param {View} view @param {Instance[]} all */
+function instances(view, all) {
+  const versions = [...Map.groupBy(all, ({ version }) => version)];
+  const failedFirst = all.toSorted((one, other) => Number(one.healthy) - Number(other.healthy) || Number(other.rollout) - Number(one.rollout) || Number(one.step) - Number(other.step));
+  const row = (/** @type {Instance} */ { name, host, layers, version, healthy, detail }) => el("tr", {},
     el("th", { scope: "row" }, name),
     el("td", {}, host),
     el("td", {}, layers.join(", ")),
     el("td", {}, version),
     el("td", { class: !healthy && "wrong" }, healthy ? "healthy" : `failed: ${detail}`));
-  return el("section", {}, el("h2", {}, "Instances"),
-    el("p", { class: "delivered" }, [...counts].map(([version, count]) => `${count} on ${version}`).join(", ")),
-    truncatedTable("Instances", ["Instance", "Host", "Layers", "Version", "Health"], failedFirst, row));
-}
-
-function drift(status) {
-  const row = ({ key, change }) => el("tr", {}, el("th", { scope: "row" }, key), el("td", {}, change));
-  return el("section", {}, el("h2", {}, `Drift from step ${status.step}`), truncatedTable("Drift", ["Key", "Change"], status.drift, row));
-}
-
-function truncatedTable(label, heads, items, row) {
-  return [
-    table(label, heads, items.slice(0, ROWS_MAX).map(row)),
-    items.length > ROWS_MAX && el("p", { class: "delivered" }, `And ${counted(items.length - ROWS_MAX, "more row")}.`),
-  ];
+  return section("Instances", note(versions.map(([version, members]) => `${members.length} on ${version}`).join(", ")),
+    pagedList(view, "instances", failedFirst, (page) => table("Instances", ["Instance", "Host", "Layers", "Version", "Health"], page.map(row))));
 }
