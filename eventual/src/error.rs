@@ -175,6 +175,11 @@ impl From<EngineError> for EventualError {
     }
 }
 
+/// The error for a peer's response that does not fit the request.
+pub(crate) fn unexpected() -> EventualError {
+    EventualError::Peer("unexpected response type".to_owned())
+}
+
 fn list_nodes(nodes: &[NodeId]) -> String {
     let ids: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     ids.join(", ")

@@ -76,68 +76,27 @@ impl Components {
         let replicas = Arc::new(Replicas::new(host.clone(), attempts.clone()));
         let logs = Arc::new(RaftLogs::new(host.clone(), transport.clone(), attempts));
         let stats = Arc::new(ReplicationStats::default());
-        let fences =
-            Arc::new(Fences::new(host.clone(), transport.clone(), replicas.clone(), logs.clone()));
-        let absorber = Arc::new(Absorber::new(host.clone(), replicas.clone(), logs.clone()));
-        let reader = Arc::new(Reader::new(
-            host.clone(),
-            transport.clone(),
-            retries.clone(),
-            replicas.clone(),
-            logs.clone(),
-            stats.clone(),
-        ));
+        let reader =
+            Arc::new(Reader::new(retries.clone(), replicas.clone(), logs.clone(), stats.clone()));
         let replicator = Arc::new(Replicator::new(host.clone(), transport.clone(), stats.clone()));
-        let writer = Arc::new(Writer::new(
-            host.clone(),
-            retries.clone(),
-            replicas.clone(),
-            logs.clone(),
-            reader.clone(),
-            replicator.clone(),
-        ));
-        let handoff = Arc::new(HintedHandoff::new(
-            host.clone(),
-            transport.clone(),
-            replicas.clone(),
-            stats.clone(),
-        ));
-        let repairer = Arc::new(Repairer::new(
-            host.clone(),
-            transport.clone(),
-            replicas.clone(),
-            logs.clone(),
-            stats.clone(),
-        ));
-        let closer = Arc::new(DotCloser::new(
-            host.clone(),
-            transport.clone(),
-            replicas.clone(),
-            logs.clone(),
-            repairer.clone(),
-        ));
-        let succession = Arc::new(Succession::new(
-            host.clone(),
-            transport.clone(),
-            replicas.clone(),
-            repairer.clone(),
-            closer.clone(),
-        ));
+        let repairer = Arc::new(Repairer::new(replicas.clone(), logs.clone(), stats.clone()));
+        let closer = Arc::new(DotCloser::new(repairer.clone()));
+        let handoff = HintedHandoff::new(host.clone(), transport.clone(), replicas.clone(), stats);
         Ok(Components {
+            fences: Arc::new(Fences::new(replicas.clone(), logs.clone())),
+            absorber: Arc::new(Absorber::new(host.clone(), replicas.clone(), logs.clone())),
+            writer: Arc::new(Writer::new(reader.clone(), replicator.clone())),
+            handoff: Arc::new(handoff),
+            succession: Arc::new(Succession::new(repairer.clone(), closer.clone())),
             host,
             transport,
             retries,
             replicas,
             logs,
-            fences,
-            absorber,
             reader,
             replicator,
-            writer,
-            handoff,
             repairer,
             closer,
-            succession,
             tasks: Mutex::default(),
         })
     }

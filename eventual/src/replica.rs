@@ -72,6 +72,7 @@ pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};
 pub(crate) use self::pages::ViewPage;
 pub(crate) use self::phase::{Permits, Phase, RepairRole};
+pub(crate) use self::queries::KeyRead;
 pub use self::salvage::SalvagedRange;
 pub(crate) use self::stall::{ABSORB_GRACE, Stall};
 use self::transfer::Transfer;
@@ -125,9 +126,6 @@ impl SyncHandle {
         }
     }
 }
-
-/// Keys with their states, the base of the clock, and the key to resume from.
-pub(crate) type RecordsPage = (Vec<(Bytes, KeyState)>, Dots, Option<Bytes>);
 
 fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], required_copies: u8) -> Vec<(Dot, Hint)> {
     let hint = |(dot, delta): &(Dot, Bytes)| {

@@ -23,7 +23,6 @@ use crate::error::EventualError;
 use crate::host::Host;
 use crate::registry::Replicas;
 use crate::replica::Replica;
-use crate::transport::Transport;
 
 /// Maximum time that a leader whose own copy is complete waits for the other primaries.
 const PEERS_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -61,7 +60,6 @@ pub(crate) fn start(succession: &Arc<Succession>) -> AbortHandle {
 /// Prepares splits, and removes the replicas that this node no longer needs.
 pub(crate) struct Succession {
     host: Arc<Host>,
-    transport: Arc<Transport>,
     replicas: Arc<Replicas>,
     repairer: Arc<Repairer>,
     closer: Arc<DotCloser>,
@@ -69,14 +67,9 @@ pub(crate) struct Succession {
 }
 
 impl Succession {
-    pub(crate) fn new(
-        host: Arc<Host>,
-        transport: Arc<Transport>,
-        replicas: Arc<Replicas>,
-        repairer: Arc<Repairer>,
-        closer: Arc<DotCloser>,
-    ) -> Succession {
-        Succession { host, transport, replicas, repairer, closer, waits: Mutex::default() }
+    pub(crate) fn new(repairer: Arc<Repairer>, closer: Arc<DotCloser>) -> Succession {
+        let (host, replicas) = (repairer.host.clone(), repairer.replicas.clone());
+        Succession { host, replicas, repairer, closer, waits: Mutex::default() }
     }
 
     /// This node's response to a leader that waits for its copy.
@@ -122,7 +115,7 @@ impl Succession {
                 continue;
             }
             let request = Request::SplitStatus(SplitStatusRequest {});
-            let response = self.transport.call(node, range, request).await;
+            let response = self.repairer.transport.call(node, range, request).await;
             // A node that does not respond serves no requests either.
             if matches!(response, Ok(Response::SplitStatus(status)) if !status.is_copied) {
                 return;
@@ -148,12 +141,7 @@ impl Succession {
             }
         };
         for successor in successors {
-            let synced = self.replicas.get_if_open(successor).map(|it| it.sync_all());
-            let sync_result = match synced {
-                Some(synced) => synced.wait().await,
-                None => Ok(()),
-            };
-            if let Err(error) = sync_result.and(self.sync_with_leader(successor).await) {
+            if let Err(error) = self.sync_successor(successor).await {
                 tracing::debug!(%range, %error, "failed to sync successor range");
                 return;
             }
@@ -165,9 +153,12 @@ impl Succession {
         }
     }
 
-    /// Makes the leader of a `mixed` range learn the inherited dots, including those of writes that now belong
+    /// Syncs a successor, and makes its log's leader learn the inherited dots, including those of writes that now belong
     /// to other ranges. Sessions contain these dots, and wait for a log that knows them.
-    async fn sync_with_leader(&self, range: RangeId) -> Result<(), EventualError> {
+    async fn sync_successor(&self, range: RangeId) -> Result<(), EventualError> {
+        if let Some(successor) = self.replicas.get_if_open(range) {
+            successor.sync_all().wait().await?;
+        }
         let placement = self.host.placements.place(range);
         // A successor that has also ended passes its state on in turn.
         if !placement.is_some_and(|it| it.has_log && it.holders.is_primary(self.host.node)) {

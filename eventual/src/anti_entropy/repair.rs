@@ -29,7 +29,7 @@ use crate::anti_entropy::replica_moves::MoveState;
 use crate::anti_entropy::throttle;
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
-use crate::error::EventualError;
+use crate::error::{EventualError, unexpected};
 use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::registry::Replicas;
@@ -71,10 +71,10 @@ pub struct RepairResult {
 
 /// Runs Merkle tree repair for one node, and with it fills and hands off the replicas of moved ranges.
 pub(crate) struct Repairer {
-    pub(super) host: Arc<Host>,
-    transport: Arc<Transport>,
-    pub(super) replicas: Arc<Replicas>,
-    logs: Arc<RaftLogs>,
+    pub(crate) host: Arc<Host>,
+    pub(crate) transport: Arc<Transport>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(super) logs: Arc<RaftLogs>,
     replication_stats: Arc<ReplicationStats>,
     pub(super) history: RepairHistory,
     pub(super) move_state: MoveState,
@@ -86,20 +86,17 @@ pub(crate) struct Repairer {
 
 impl Repairer {
     pub(crate) fn new(
-        host: Arc<Host>,
-        transport: Arc<Transport>,
         replicas: Arc<Replicas>,
         logs: Arc<RaftLogs>,
         replication_stats: Arc<ReplicationStats>,
     ) -> Repairer {
-        let history = RepairHistory::new(host.node, Instant::now());
         Repairer {
-            host,
-            transport,
+            history: RepairHistory::new(logs.host.node, Instant::now()),
+            host: logs.host.clone(),
+            transport: logs.transport.clone(),
             replicas,
             logs,
             replication_stats,
-            history,
             move_state: MoveState::default(),
             keys_repaired: AtomicU64::new(0),
             repair_bytes: AtomicU64::new(0),
@@ -353,10 +350,6 @@ struct RepairSession<'a> {
     refused: Option<EventualError>,
     /// Whether it stops while either node has a backlog; see [`Host::has_backlog`].
     may_pause: bool,
-}
-
-pub(super) fn unexpected() -> EventualError {
-    EventualError::Peer("unexpected response type".to_owned())
 }
 
 impl RepairSession<'_> {

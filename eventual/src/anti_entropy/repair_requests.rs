@@ -9,9 +9,9 @@ use quorate_types::batches::Batch;
 use quorate_types::causal::Clock;
 
 use crate::anti_entropy::repair::{
-    BRANCHES_MAX, KEYS_MAX, LEAVES_MAX, PeerClock, Repairer, sum_bytes, unexpected,
+    BRANCHES_MAX, KEYS_MAX, LEAVES_MAX, PeerClock, Repairer, sum_bytes,
 };
-use crate::error::EventualError;
+use crate::error::{EventualError, unexpected};
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 use crate::replica::tree::{LEAVES, encode_sums, hash_of};

@@ -34,13 +34,11 @@ use crate::anti_entropy::repair::Repairer;
 use crate::dependencies::{PeerFailure, Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::mixed::RaftLogs;
 use crate::registry::Replicas;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
 use crate::replica::{Phase, Replica};
 use crate::timing::BACKGROUND_COMMIT_TIMEOUT;
-use crate::transport::Transport;
 
 /// After this many rounds of repair between one primary and all others, each has every write that any had.
 const REPAIR_ROUNDS: usize = 2;
@@ -52,9 +50,7 @@ type OpenIncarnations = BTreeMap<u64, u32>;
 /// (`foreign_dots`), and the old dots of a merge (`merging`). Each begins with a query of all nodes.
 pub(crate) struct DotCloser {
     pub(super) host: Arc<Host>,
-    transport: Arc<Transport>,
     pub(super) replicas: Arc<Replicas>,
-    logs: Arc<RaftLogs>,
     repairer: Arc<Repairer>,
     /// The ranges whose foreign dots this incarnation has closed.
     pub(super) without_gaps: Mutex<BTreeSet<RangeId>>,
@@ -67,18 +63,10 @@ pub(crate) struct DotCloser {
 }
 
 impl DotCloser {
-    pub(crate) fn new(
-        host: Arc<Host>,
-        transport: Arc<Transport>,
-        replicas: Arc<Replicas>,
-        logs: Arc<RaftLogs>,
-        repairer: Arc<Repairer>,
-    ) -> DotCloser {
+    pub(crate) fn new(repairer: Arc<Repairer>) -> DotCloser {
         DotCloser {
-            host,
-            transport,
-            replicas,
-            logs,
+            host: repairer.host.clone(),
+            replicas: repairer.replicas.clone(),
             repairer,
             without_gaps: Mutex::default(),
             inherited_dots: Mutex::default(),
@@ -151,7 +139,7 @@ impl DotCloser {
         }
         let is_known = closed_dots.dots().is_subset(clock.dots());
         // The closing must be on disk first: after a crash, rows are seeded from the durable committed state.
-        if is_known || !self.logs.wait_for_durable_log(replica, index).await {
+        if is_known || !self.repairer.logs.wait_for_durable_log(replica, index).await {
             return Ok(());
         }
         replica.close_overlay_dots(&closed_dots)?.wait().await?;
@@ -243,7 +231,7 @@ impl DotCloser {
 
     /// Commits all rows of this replica that the log lacks.
     pub(super) async fn absorb_all(&self, replica: &Replica) -> Result<(), EventualError> {
-        for items in self.logs.split_into_entries(replica.range, replica.unabsorbed()?)? {
+        for items in self.repairer.logs.split_into_entries(replica.range, replica.unabsorbed()?)? {
             self.commit_proposal(replica, Proposal::Absorb { items, base: None }).await?;
         }
         Ok(())
@@ -275,7 +263,7 @@ impl DotCloser {
                 self.incarnation_report(replica, placement, request)?
             } else {
                 let request = Request::StartsAsked(request);
-                match self.transport.call(node, replica.range, request).await? {
+                match self.repairer.transport.call(node, replica.range, request).await? {
                     Response::StartsHeld(report) => report,
                     _ => return Err(PeerFailure::NoResponse(node).into()),
                 }

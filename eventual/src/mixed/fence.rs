@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::error::EventualError;
+use crate::error::{EventualError, unexpected};
 use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::registry::Replicas;
@@ -143,12 +143,8 @@ pub(crate) struct Fences {
 }
 
 impl Fences {
-    pub(crate) fn new(
-        host: Arc<Host>,
-        transport: Arc<Transport>,
-        replicas: Arc<Replicas>,
-        logs: Arc<RaftLogs>,
-    ) -> Fences {
+    pub(crate) fn new(replicas: Arc<Replicas>, logs: Arc<RaftLogs>) -> Fences {
+        let (host, transport) = (logs.host.clone(), logs.transport.clone());
         Fences { host, transport, replicas, logs, lanes: Lanes::default() }
     }
 
@@ -346,7 +342,7 @@ fn collect_local(replica: &Replica, collect: &Collect) -> Result<CollectedStates
 
 fn decode_collected(response: Response) -> Result<CollectedStates, EventualError> {
     let Response::Collected(collected) = response else {
-        return Err(EventualError::Peer("unexpected response type".to_owned()));
+        return Err(unexpected());
     };
     if !collected.primary {
         return Err(EventualError::Peer("the node is no longer a primary".to_owned()));

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::RangePlacement;
-use crate::error::EventualError;
+use crate::error::{EventualError, unexpected};
 use crate::mixed::RaftLogs;
 use crate::mixed::propose::ProposeError;
 use quorate_proto::changes;
@@ -124,7 +124,7 @@ impl RaftLogs {
             let Response::Ladder(response) =
                 self.transport.request(to, range, request, timeout).await?
             else {
-                return Err(EventualError::Peer("unexpected response type".to_owned()));
+                return Err(unexpected());
             };
             let reading = (response.now.unwrap_or_default(), Instant::now());
             self.leader_clocks.readings.lock().insert(to, reading);

@@ -14,7 +14,7 @@ use crate::dependencies::Proposal;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::mixed::RaftLogs;
-use crate::mixed::propose::{ProposeError, differs};
+use crate::mixed::propose::differs;
 use crate::replica::Replica;
 use crate::request::{AppliedWrite, WriteRequest};
 use crate::timing::RECHECK_INTERVAL;
@@ -120,14 +120,9 @@ impl RaftLogs {
         metrics::counter!("quorate_fences_absorbed_total").increment(items.len() as u64);
         for items in self.split_into_entries(range, items)? {
             let proposal = Proposal::Absorb { items, base: None };
-            match self.propose(range, &proposal, deadline).await {
-                Ok(_) => {}
-                Err(ProposeError::NoMajority | ProposeError::TimedOut) => {
-                    return Err(EventualError::NotCommitted {
-                        range,
-                        reason: "no majority committed the fence in time".to_owned(),
-                    });
-                }
+            if self.propose(range, &proposal, deadline).await.is_err() {
+                let reason = "no majority committed the fence in time".to_owned();
+                return Err(EventualError::NotCommitted { range, reason });
             }
         }
         Ok(found)

@@ -19,8 +19,8 @@ pub(crate) use self::leader_clocks::LogAttempt;
 
 /// Proposes to the logs of `mixed` ranges through their leaders, and waits for those logs.
 pub(crate) struct RaftLogs {
-    host: Arc<Host>,
-    transport: Arc<Transport>,
+    pub(crate) host: Arc<Host>,
+    pub(crate) transport: Arc<Transport>,
     attempts: Arc<Attempts>,
     leader_clocks: LeaderClocks,
 }

@@ -15,7 +15,7 @@ use quorate_types::{NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::dependencies::{Proposal, RangePlacement};
-use crate::error::EventualError;
+use crate::error::{EventualError, unexpected};
 use crate::mixed::RaftLogs;
 use bytes::Bytes;
 
@@ -117,7 +117,7 @@ impl RaftLogs {
         let request = Request::Decide(to_wire(proposal, timeout_ms));
         match self.transport.request(to, range, request, remaining).await? {
             Response::Committed(committed) => Ok(Revision(committed.revision)),
-            _ => Err(EventualError::Peer("unexpected response type".to_owned())),
+            _ => Err(unexpected()),
         }
     }
 

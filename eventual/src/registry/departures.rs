@@ -18,10 +18,9 @@ pub(super) struct Departures {
     dropping: Mutex<BTreeSet<RangeId>>,
     /// For removed replicas, the last dot counter that this incarnation issued.
     counters: Mutex<BTreeMap<RangeId, u64>>,
-    /// Ranges that have ended, with the successors that inherited their local state.
-    inherited_by: Mutex<BTreeMap<RangeId, Vec<RangeId>>>,
-    /// The subset of `inherited_by` that was filled, and whose successors continue from their logs.
-    inherited_filled: Mutex<BTreeSet<RangeId>>,
+    /// Ranges that have ended, with the successors that inherited their local state, and whether that was filled
+    /// and they continue from its log.
+    inherited_by: Mutex<BTreeMap<RangeId, (Vec<RangeId>, bool)>>,
 }
 
 impl Departures {
@@ -48,17 +47,12 @@ impl Departures {
 
     /// The successors that inherited the local state of an ended range.
     pub(super) fn inherited_by(&self, range: RangeId) -> Option<Vec<RangeId>> {
-        self.inherited_by.lock().get(&range).cloned()
-    }
-
-    /// Whether successors have inherited the local state of an ended range.
-    pub(super) fn was_inherited(&self, range: RangeId) -> bool {
-        self.inherited_by.lock().contains_key(&range)
+        self.inherited_by.lock().get(&range).map(|(successors, _)| successors.clone())
     }
 
     /// Whether that state included every write that this node had acknowledged in the range.
     pub(super) fn was_inherited_filled(&self, range: RangeId) -> bool {
-        self.inherited_filled.lock().contains(&range)
+        self.inherited_by.lock().get(&range).is_some_and(|(_, is_filled)| *is_filled)
     }
 
     /// Records that `successors` inherited a range's state, and the last counter that this incarnation issued in
@@ -70,18 +64,15 @@ impl Departures {
         counter: u64,
         is_filled: bool,
     ) {
-        if is_filled {
-            self.inherited_filled.lock().insert(range);
-        }
         self.record_counter(range, counter);
-        self.inherited_by.lock().insert(range, successors);
+        self.inherited_by.lock().insert(range, (successors, is_filled));
     }
 }
 
 impl Replicas {
     /// Whether successors have inherited the local state of an ended range.
     pub(crate) fn was_inherited(&self, range: RangeId) -> bool {
-        self.departures.was_inherited(range)
+        self.departures.inherited_by.lock().contains_key(&range)
     }
 
     /// Removes the replica of a range that has moved away, unless it is in use or still has data to hand off.

@@ -67,12 +67,11 @@ impl Replicas {
             ancestors.reverse();
         }
         for range in ancestors {
-            let open_replica = self.get_if_open(range);
-            let former = match open_replica {
+            let former = match self.get_if_open(range) {
                 Some(former) => former,
                 // Nothing was written to it on this node, but its filled flag must still be passed on.
                 None if self.host.committed_state.ending(range).is_some()
-                    && !self.departures.was_inherited(range) =>
+                    && !self.was_inherited(range) =>
                 {
                     self.get_or_open(range)?
                 }

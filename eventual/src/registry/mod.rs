@@ -178,9 +178,9 @@ impl Replicas {
     /// duplicate.
     fn last_counter(&self, range: RangeId, ancestors: &[RangeId]) -> u64 {
         let counter_of = |range: &RangeId| {
-            let open_replica =
-                self.open.read().get(range).map(|open_replica| open_replica.counter());
-            open_replica.unwrap_or(0).max(self.departures.counter(*range))
+            self.get_if_open(*range)
+                .map_or(0, |it| it.counter())
+                .max(self.departures.counter(*range))
         };
         let known = ancestors.iter().chain([&range]).map(counter_of).max();
         let known = known.unwrap_or(0);

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_storage::engine::{Change, ScanRequest};
+use quorate_storage::engine::Change;
 use quorate_storage::log::LogEntry;
 use quorate_types::batches::Batch;
 use quorate_types::causal::{Dots, KeyState, Record, overlay};
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::absorb_queue::{AbsorbQueue, QueuePosition};
 use super::drain::Drain;
+use super::queries::page_request;
 use super::stall::Watched;
 use super::trim_pause::{Comparison, ComparisonEvent, TrimPause};
 use super::{Replica, State, SyncHandle, record_hash};
@@ -584,16 +585,8 @@ impl Replica {
             };
             (mark.base.clone(), mark.index, state.overlay.next.clone())
         };
-        let (first, end) = self.rows.records_from(&start);
-        let page = self.table.scan(&ScanRequest {
-            start: first,
-            end,
-            reverse: false,
-            at: None,
-            rows_max: Batch::Cleanup.size(TRIM_ROWS_MAX),
-            bytes_max: TRIM_BYTES_MAX,
-            keys_only: false,
-        })?;
+        let (rows, rows_max) = (self.rows.records_from(&start), Batch::Cleanup.size(TRIM_ROWS_MAX));
+        let page = self.table.scan(&page_request(rows, rows_max, TRIM_BYTES_MAX))?;
         let (mut rows, mut committed, mut is_log_behind) = (Vec::new(), 0, false);
         for (row, version) in page.rows {
             if version.revision > index {

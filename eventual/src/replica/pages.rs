@@ -13,7 +13,7 @@ use quorate_types::causal::{Dots, KeyState};
 
 use super::Replica;
 use crate::error::EventualError;
-use crate::replica::queries::KeyRead;
+use crate::replica::queries::{KeyRead, page_request};
 use crate::replica::rows::RowKeys;
 
 /// A page of keys with their states in the view.
@@ -31,11 +31,7 @@ impl Replica {
     /// A page of the view's entries in an index, by encoded keys.
     pub(crate) fn entries(&self, request: &IndexRequest) -> Result<IndexPage, EventualError> {
         self.check_filled()?;
-        let (start, records_end) = self.rows.records_from(&request.keys.start);
-        let end = match &request.keys.end[..] {
-            [] => records_end,
-            end => self.rows.record(end),
-        };
+        let (start, end) = self.rows.records_between(&request.keys.start, &request.keys.end);
         let mut row_request = request.clone();
         row_request.from.key = self.rows.record(&request.from.key);
         row_request.keys = KeyInterval::new(start.clone(), end.clone());
@@ -88,22 +84,12 @@ impl Replica {
         bytes_max: usize,
     ) -> Result<ViewPage, EventualError> {
         let Some(committed_state) = self.committed_state.as_ref() else {
-            return Err(EventualError::NoRange(self.range));
+            return self.scan((start, end, reverse), rows_max, bytes_max);
         };
         self.check_filled()?;
-        let request = |start, end| ScanRequest {
-            start,
-            end,
-            reverse,
-            at: None,
-            rows_max,
-            bytes_max,
-            keys_only: false,
-        };
-        let (first, records_end) = self.rows.records_from(start);
-        let last = if end.is_empty() { records_end } else { self.rows.record(end) };
-        let rows = self.table.scan(&request(first, last))?;
-        let committed = request(start.clone(), end.clone());
+        let request = |keys| ScanRequest { reverse, ..page_request(keys, rows_max, bytes_max) };
+        let rows = self.table.scan(&request(self.rows.records_between(start, end)))?;
+        let committed = request((start.clone(), end.clone()));
         let committed = committed_state.keys(self.range, &committed)?.unwrap_or_default();
         let row_keys: BTreeSet<Bytes> =
             rows.rows.iter().map(|(row, _)| RowKeys::key_of(row)).collect();

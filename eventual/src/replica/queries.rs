@@ -8,7 +8,7 @@ use quorate_storage::engine::{RangeTable, ScanPage, ScanRequest, Version};
 use quorate_types::batches::Batch;
 use quorate_types::causal::{Actor, Clock, Delta, Dot, Dots, Intervals, KeyState, Record};
 
-use super::{RecordsPage, Replica, State, record_hash};
+use super::{Replica, State, ViewPage, record_hash};
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Hint;
@@ -30,6 +30,15 @@ pub(crate) struct KeyRead {
     pub(crate) has_row: bool,
     /// The last log entry that `state` reflects; 0 without a log.
     pub(crate) applied_index: u64,
+}
+
+/// Requests the first rows of an interval.
+pub(super) fn page_request(
+    (start, end): (Bytes, Bytes),
+    rows_max: usize,
+    bytes_max: usize,
+) -> ScanRequest {
+    ScanRequest { start, end, rows_max, bytes_max, ..ScanRequest::default() }
 }
 
 impl Replica {
@@ -137,6 +146,18 @@ impl Replica {
         self.join_hints(&self.state.lock(), key)
     }
 
+    /// Like [`Replica::fetch_hinted`], with the dots in `wanted` that the hints do not cover.
+    pub(crate) fn fetch_hinted_with_missing(
+        &self,
+        key: &[u8],
+        wanted: &Dots,
+    ) -> Result<(Option<KeyState>, Dots), EventualError> {
+        let state = self.fetch_hinted(key)?;
+        let missing =
+            state.as_ref().map_or_else(|| wanted.clone(), |it| wanted.without(it.context()));
+        Ok((state, missing))
+    }
+
     pub(super) fn join_hints(
         &self,
         state: &State,
@@ -168,18 +189,10 @@ impl Replica {
     /// Like [`Replica::page`], with at most `rows_max` rows.
     pub(super) fn page_of(
         &self,
-        (start, end): (Bytes, Bytes),
+        rows: (Bytes, Bytes),
         rows_max: usize,
     ) -> Result<ScanPage, EventualError> {
-        Ok(self.table.scan(&ScanRequest {
-            start,
-            end,
-            reverse: false,
-            at: None,
-            rows_max,
-            bytes_max: PAGE_BYTES_MAX,
-            keys_only: false,
-        })?)
+        Ok(self.table.scan(&page_request(rows, rows_max, PAGE_BYTES_MAX))?)
     }
 
     /// The table, and the interval of the rows in it that are records.
@@ -212,29 +225,18 @@ impl Replica {
 
     /// A page of records in ascending or descending key order: their states, the base of the clock from
     /// before the scan, and the key to resume from.
-    pub(crate) fn scan(
+    pub(super) fn scan(
         &self,
-        start: &[u8],
-        end: &[u8],
-        reverse: bool,
+        (start, end, reverse): (&Bytes, &Bytes, bool),
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<RecordsPage, EventualError> {
+    ) -> Result<ViewPage, EventualError> {
         let (clock, index) = {
             let state = self.lock_filled()?;
             (state.clock.clone(), state.index)
         };
-        let (first, last) = self.rows.records_from(start);
-        let last = if end.is_empty() { last } else { self.rows.record(end) };
-        let page = self.table.scan(&ScanRequest {
-            start: first,
-            end: last,
-            reverse,
-            at: None,
-            rows_max,
-            bytes_max,
-            keys_only: false,
-        })?;
+        let request = page_request(self.rows.records_between(start, end), rows_max, bytes_max);
+        let page = self.table.scan(&ScanRequest { reverse, ..request })?;
         let states = page.rows.into_iter().map(|(row, version)| {
             let key = RowKeys::key_of(&row);
             if version.revision > index {
@@ -246,7 +248,7 @@ impl Replica {
         });
         let states = states.collect::<Result<_, EventualError>>()?;
         let resume = page.resume.map(|row| RowKeys::key_of(&row));
-        Ok((states, clock.base(), resume))
+        Ok(ViewPage { states, base: clock.base(), resume, tentative: false })
     }
 
     /// The filled flag, for peers and successors. What a replica may do follows from [`Replica::permits`].
@@ -305,16 +307,8 @@ impl Replica {
         after: &[u8],
         keys_max: usize,
     ) -> Result<(BTreeMap<Bytes, Sum>, bool), EventualError> {
-        let (start, end) = self.rows.leaf_after(leaf, after);
-        let page = self.table.scan(&ScanRequest {
-            start,
-            end,
-            reverse: false,
-            at: None,
-            rows_max: keys_max,
-            bytes_max: PAGE_BYTES_MAX,
-            keys_only: true,
-        })?;
+        let request = page_request(self.rows.leaf_after(leaf, after), keys_max, PAGE_BYTES_MAX);
+        let page = self.table.scan(&ScanRequest { keys_only: true, ..request })?;
         let mut keys = BTreeMap::new();
         for (row, _) in page.rows {
             let key = RowKeys::key_of_leaf(&row);

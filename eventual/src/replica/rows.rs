@@ -79,6 +79,12 @@ impl RowKeys {
         row.freeze()
     }
 
+    /// The interval of the records of `start..end`. An empty `end` is unbounded.
+    pub(crate) fn records_between(&self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
+        let (first, last) = self.records_from(start);
+        (first, if end.is_empty() { last } else { self.record(end) })
+    }
+
     /// The start and end of a scan of all records from `key` on.
     pub fn records_from(&self, key: &[u8]) -> (Bytes, Bytes) {
         (self.record(key), prefix_end(&self.record(&[])))

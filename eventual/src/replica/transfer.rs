@@ -305,11 +305,7 @@ impl Replica {
         end: &Bytes,
         rows_max: usize,
     ) -> Result<RecordsPage, EventualError> {
-        let mut rows = self.rows.records_from(from);
-        if !end.is_empty() {
-            rows.1 = self.rows.record(end);
-        }
-        let page = self.page_of(rows, rows_max)?;
+        let page = self.page_of(self.rows.records_between(from, end), rows_max)?;
         let records = page.rows.into_iter();
         let records = records.map(|(row, version)| (RowKeys::key_of(&row), version.value));
         Ok(RecordsPage {

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use crate::coordinator::read::{ReadRequest, ReadResult, Reader};
 use crate::dependencies::{CatchUp, RangePlacement};
 use crate::error::EventualError;
-use crate::quorum::Acks;
 
 /// The result of [`Reader::read_through_log`].
 pub(crate) enum LogRead {
@@ -70,14 +69,7 @@ impl Reader {
             Ok(_) | Err(EventualError::Filling(_)) => return Ok(LogRead::Insufficient),
             Err(error) => return Err(error),
         };
-        Ok(LogRead::Done(Box::new(ReadResult {
-            state: read.state,
-            matches_log: !read.has_row,
-            visible_after: self.visible_after(range, holders, placement.majority()),
-            tally: Acks { primaries, stand_ins: Vec::new() },
-            partial: false,
-            fallback: None,
-            missing: read.missing,
-        })))
+        let visible_after = self.visible_after(range, holders, placement.majority());
+        Ok(LogRead::Done(Box::new(ReadResult::of_view(read, primaries, visible_after))))
     }
 }

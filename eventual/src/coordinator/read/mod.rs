@@ -41,8 +41,8 @@ use crate::host::Host;
 use crate::mixed::RaftLogs;
 use crate::quorum::Acks;
 use crate::registry::Replicas;
-use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::replica::{KeyRead, Replica};
 use crate::request::{Fallback, SessionRequirement};
 use crate::retries::Retries;
 use crate::timing::{RECHECK_INTERVAL, RESPONSE_OVERDUE};
@@ -93,11 +93,32 @@ pub struct ReadResult {
     pub visible_after: Option<Duration>,
 }
 
+impl ReadResult {
+    /// The result of a read that this node's view has served, with the primaries that vouch for it.
+    fn of_view(
+        read: KeyRead,
+        primaries: Vec<NodeId>,
+        visible_after: Option<Duration>,
+    ) -> ReadResult {
+        let KeyRead { state, missing, has_row, .. } = read;
+        let tally = Acks { primaries, stand_ins: Vec::new() };
+        ReadResult {
+            state,
+            matches_log: !has_row,
+            tally,
+            partial: false,
+            fallback: None,
+            missing,
+            visible_after,
+        }
+    }
+}
+
 /// Coordinates reads and scans, and serves those of other coordinators.
 pub(crate) struct Reader {
     pub(super) host: Arc<Host>,
     pub(super) transport: Arc<Transport>,
-    retries: Arc<Retries>,
+    pub(super) retries: Arc<Retries>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) logs: Arc<RaftLogs>,
     pub(super) replication_stats: Arc<ReplicationStats>,
@@ -110,17 +131,15 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(
-        host: Arc<Host>,
-        transport: Arc<Transport>,
         retries: Arc<Retries>,
         replicas: Arc<Replicas>,
         logs: Arc<RaftLogs>,
         replication_stats: Arc<ReplicationStats>,
     ) -> Reader {
         Reader {
-            fetch_queues: FetchQueues::new(transport.clone()),
-            host,
-            transport,
+            fetch_queues: FetchQueues::new(logs.transport.clone()),
+            host: logs.host.clone(),
+            transport: logs.transport.clone(),
             retries,
             replicas,
             logs,
@@ -235,15 +254,11 @@ impl Reader {
             Err(EventualError::Filling(_)) => return Ok(None),
             fetched => fetched?,
         };
-        Ok(read.missing.is_empty().then(|| ReadResult {
-            state: read.state,
-            matches_log: !read.has_row,
-            tally: Acks { primaries: vec![self.host.node], stand_ins: Vec::new() },
-            partial: false,
-            fallback: None,
-            missing: read.missing,
-            visible_after: self.visible_after(request.range, holders, 1),
-        }))
+        let visible_after = self.visible_after(request.range, holders, 1);
+        Ok(read
+            .missing
+            .is_empty()
+            .then(|| ReadResult::of_view(read, vec![self.host.node], visible_after)))
     }
 
     /// Reads a key on a peer.
@@ -293,9 +308,7 @@ impl Reader {
             let read = replica.fetch_with_missing(key, &wanted)?;
             (Some(read.state), read.missing)
         } else {
-            let state = replica.fetch_hinted(key)?;
-            let missing = missing_from_hints(state.as_ref(), &wanted);
-            (state, missing)
+            replica.fetch_hinted_with_missing(key, &wanted)?
         };
         Retries::retain_reflected(&mut attempts, &fetch, state.as_ref());
         let log = &self.host.committed_state;
@@ -490,32 +503,22 @@ impl ReadOperation {
 
     /// Reads the local state. `alone`: no other primary is reachable.
     fn read_local(&mut self, alone: bool) -> Result<(), EventualError> {
-        let node = self.reader.host.node;
-        if self.is_primary {
-            match self.replica.fetch_with_missing(&self.key, &self.wanted) {
-                Ok(read) => {
-                    self.applied_index = read.applied_index;
-                    self.is_local_committed = !read.has_row;
-                    self.record_response(ReplicaResponse {
-                        node,
-                        is_primary: true,
-                        is_caught_up: false,
-                        state: Some(read.state),
-                        missing: read.missing,
-                    });
-                }
-                Err(EventualError::Filling(_)) => {}
-                Err(error) => return Err(error),
-            }
-            return Ok(());
-        }
-        let state = self.replica.fetch_hinted(&self.key)?;
-        // A primary knows more, but this node's hints may still add something.
+        let (node, is_primary) = (self.reader.host.node, self.is_primary);
+        let (state, missing) = if is_primary {
+            let read = match self.replica.fetch_with_missing(&self.key, &self.wanted) {
+                Err(EventualError::Filling(_)) => return Ok(()),
+                read => read?,
+            };
+            (self.applied_index, self.is_local_committed) = (read.applied_index, !read.has_row);
+            (Some(read.state), read.missing)
+        } else {
+            self.replica.fetch_hinted_with_missing(&self.key, &self.wanted)?
+        };
+        // A primary knows more than a stand-in, but this node's hints may still add something.
         if alone || state.is_some() {
-            let missing = missing_from_hints(state.as_ref(), &self.wanted);
             self.record_response(ReplicaResponse {
                 node,
-                is_primary: false,
+                is_primary,
                 is_caught_up: false,
                 state,
                 missing,
@@ -531,12 +534,12 @@ impl ReadOperation {
     ) -> bool {
         self.in_flight.retain(|in_flight| *in_flight != node);
         self.refusals += usize::from(matches!(response, Err(PeerFailure::Refused { .. })));
-        response.map(|replica_response| self.record_response(replica_response)).is_ok()
+        response.map(|response| self.record_response(response)).is_ok()
     }
 
-    fn record_response(&mut self, replica_response: ReplicaResponse) {
-        self.responses.retain(|known| known.node != replica_response.node);
-        self.responses.push(replica_response);
+    fn record_response(&mut self, response: ReplicaResponse) {
+        self.responses.retain(|known| known.node != response.node);
+        self.responses.push(response);
     }
 
     fn query_next(&mut self) -> Option<Duration> {
@@ -615,9 +618,7 @@ impl ReadOperation {
     /// state, either live or replaced.
     fn missing(&self) -> Dots {
         let known = self.responses.iter();
-        known.fold(self.wanted.clone(), |missing, replica_response| {
-            missing.intersection(&replica_response.missing)
-        })
+        known.fold(self.wanted.clone(), |missing, response| missing.intersection(&response.missing))
     }
 
     /// Asks more nodes, and then all of them again, until the responses cover the session's writes.
@@ -638,11 +639,7 @@ impl ReadOperation {
                     None => Err(EventualError::SessionBehind {
                         range: self.range,
                         missing: Box::new(missing),
-                        queried: self
-                            .responses
-                            .iter()
-                            .map(|replica_response| replica_response.node)
-                            .collect(),
+                        queried: self.responses.iter().map(|it| it.node).collect(),
                     }),
                 };
             }
@@ -684,21 +681,20 @@ impl ReadOperation {
     /// `is_caught_up` with the log and has nothing more, the log brings them up to date instead.
     fn join(self, is_caught_up: bool) -> Result<ReadResult, EventualError> {
         let mut tally = Acks::default();
-        for replica_response in &self.responses {
-            tally.add(replica_response.node, replica_response.is_primary);
+        for response in &self.responses {
+            tally.add(response.node, response.is_primary);
         }
         let partial = tally.primaries.is_empty();
         let visible = self.joined().filter(|state| !partial || has_value(state.live()));
         let Some(state) = visible else {
             return Err(EventualError::AbsenceUnknown { range: self.range });
         };
-        let is_stale = |replica_response: &&ReplicaResponse| {
-            let known = replica_response.state.as_ref();
-            replica_response.is_primary
-                && known.is_some_and(|known| !has_same_live_dots(known, &state))
+        let is_stale = |response: &&ReplicaResponse| {
+            let known = response.state.as_ref();
+            response.is_primary && known.is_some_and(|known| !has_same_live_dots(known, &state))
         };
         let lagging = self.responses.iter().filter(is_stale);
-        let lagging: Vec<NodeId> = lagging.map(|replica_response| replica_response.node).collect();
+        let lagging: Vec<NodeId> = lagging.map(|it| it.node).collect();
         let matches_log = self.is_local_committed && !lagging.contains(&self.reader.host.node);
         if !(lagging.is_empty() || is_caught_up && matches_log) {
             probe!("repair: read found a stale replica");
@@ -728,22 +724,15 @@ impl ReadOperation {
         metrics::counter!("quorate_read_repairs_total").increment(1);
         let state = state.encode();
         tokio::spawn(async move {
+            // If this fails, Merkle repair fixes the key later.
             for node in lagging {
-                let state = state.clone();
-                let key = key.clone();
+                let (key, state) = (key.clone(), state.clone());
                 if node == reader.host.node {
-                    if let Ok(replica) = reader.replicas.get(range) {
-                        // If this fails, Merkle repair fixes the key later.
-                        let _ = replica.submit_step(&Step::Join { key, state });
-                    }
+                    let _ = self.replica.submit_step(&Step::Join { key, state });
                     continue;
                 }
-                let request = Request::Join(Join {
-                    states: vec![WireState { key, state }],
-                    ..Join::default()
-                });
-                let result = reader.transport.call(node, range, request).await;
-                if let Err(error) = result {
+                let join = Join { states: vec![WireState { key, state }], ..Join::default() };
+                if let Err(error) = reader.transport.call(node, range, Request::Join(join)).await {
                     tracing::debug!(%range, %error, "read repair failed");
                 }
             }
@@ -776,12 +765,4 @@ fn fetched(node: NodeId, fetched: Fetched, wanted: Dots) -> Result<ReplicaRespon
         state,
         missing,
     })
-}
-
-/// The dots in `wanted` that a stand-in's hints for a key do not cover.
-fn missing_from_hints(hinted_state: Option<&KeyState>, wanted: &Dots) -> Dots {
-    match hinted_state {
-        Some(state) => wanted.without(state.context()),
-        None => wanted.clone(),
-    }
 }

@@ -20,7 +20,7 @@ use quorate_types::{Copies, KeyInterval, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::coordinator::read::{Reader, SESSION_BACKOFF, SESSION_BACKOFF_MAX};
-use crate::error::EventualError;
+use crate::error::{EventualError, unexpected};
 use crate::replica::{Replica, ViewPage};
 use crate::request::{Fallback, SessionRequirement};
 use crate::wire::{dots_from_wire, dots_to_wire};
@@ -95,7 +95,7 @@ impl Reader {
     /// Reads a page.
     pub(crate) async fn scan(&self, request: ScanRequest) -> Result<ScanResult, EventualError> {
         let (parts, done) = self.gather(&request, None).await?;
-        Ok(done.attach_to(join_pages(parts, request.reverse)))
+        Ok(join_pages(parts, request.reverse, done))
     }
 
     /// Reads the given sorted keys instead of the request's interval.
@@ -106,7 +106,7 @@ impl Reader {
     ) -> Result<ScanResult, EventualError> {
         let only = Only::Keys(page::Keys { keys });
         let (parts, done) = self.gather(request, Some(&only)).await?;
-        Ok(done.attach_to(join_pages(parts, false)))
+        Ok(join_pages(parts, false, done))
     }
 
     /// The union of the queried primaries' index entries for keys in the request's interval, starting at
@@ -131,12 +131,12 @@ impl Reader {
         Ok((IndexPage::merge(pages), done.fallback))
     }
 
-    /// Fetches pages from as many primaries as the request requires.
+    /// Fetches pages from as many primaries as the request requires. The result has no rows yet.
     async fn gather(
         &self,
         request: &ScanRequest,
         only: Option<&Only>,
-    ) -> Result<(Vec<ReplicaPage>, GatherMetadata), EventualError> {
+    ) -> Result<(Vec<ReplicaPage>, ScanResult), EventualError> {
         let started = Instant::now();
         loop {
             match self.gather_once(request, only).await {
@@ -159,7 +159,7 @@ impl Reader {
         &self,
         request: &ScanRequest,
         only: Option<&Only>,
-    ) -> Result<(Vec<ReplicaPage>, GatherMetadata), EventualError> {
+    ) -> Result<(Vec<ReplicaPage>, ScanResult), EventualError> {
         let placement = self.host.placement(request.range)?;
         let required = placement.holders.required_copies(request.copies)?;
         let me = self.host.node;
@@ -203,11 +203,12 @@ impl Reader {
                     // Fails if the range has ended.
                     self.host.placement(request.range)?;
                 }
-                let gathered = GatherMetadata {
+                let gathered = ScanResult {
                     fallback: (is_behind_log && placement.overlaps_log(request.copies))
                         .then_some(Fallback::Leader),
                     missing: missing_dots,
                     visible_after: self.visible_after(request.range, &placement.holders, required),
+                    ..ScanResult::default()
                 };
                 return Ok((parts, gathered));
             }
@@ -222,8 +223,8 @@ impl Reader {
             // By now, a healthy log would have applied the session's writes.
             with_log_tail |= pause == SESSION_BACKOFF_MAX;
             pause = SESSION_BACKOFF_MAX.min(pause * 2);
-            let is_reachable = |node: &NodeId| *node == me || self.host.peers.reachable(*node);
-            candidates = all_primaries.iter().copied().filter(is_reachable).collect();
+            candidates =
+                all_primaries.iter().copied().filter(|it| self.host.can_reach(*it)).collect();
         }
     }
 
@@ -267,12 +268,7 @@ impl Reader {
                     ..ViewPage::default()
                 }
             }
-            None if replica.has_log() => replica.scan_view(interval, rows, bytes)?,
-            None => {
-                let (start, end, reverse) = interval;
-                let (states, base, resume) = replica.scan(start, end, reverse, rows, bytes)?;
-                ViewPage { states, base, resume, tentative: false }
-            }
+            None => replica.scan_view(interval, rows, bytes)?,
         };
         let states =
             page.states.into_iter().map(|(key, state)| WireState { key, state: state.encode() });
@@ -295,24 +291,6 @@ struct PageQuery<'a> {
     only: Option<&'a Only>,
     /// The log is not waited for. See `Fetch::with_log_tail`.
     with_log_tail: bool,
-}
-
-/// Metadata of the gathered pages.
-struct GatherMetadata {
-    fallback: Option<Fallback>,
-    missing: Dots,
-    visible_after: Option<Duration>,
-}
-
-impl GatherMetadata {
-    fn attach_to(self, rows: ScanResult) -> ScanResult {
-        ScanResult {
-            missing: self.missing,
-            fallback: self.fallback,
-            visible_after: self.visible_after,
-            ..rows
-        }
-    }
 }
 
 fn decode_position(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
@@ -399,7 +377,7 @@ async fn part(
         let page_request = Request::Page(page);
         match reader.transport.call_for_client(node, request.range, page_request, || true).await? {
             Response::PageOf(response) => response,
-            _ => return Err(EventualError::Peer("unexpected response type".to_owned())),
+            _ => return Err(unexpected()),
         }
     };
     let states = response.states.into_iter().map(|WireState { key, state }| {
@@ -421,19 +399,15 @@ async fn part(
     })
 }
 
-/// Joins pages up to the last key that all of them cover.
-fn join_pages(mut parts: Vec<ReplicaPage>, reverse: bool) -> ScanResult {
+/// Joins pages up to the last key that all of them cover, and adds them to `result`.
+fn join_pages(parts: Vec<ReplicaPage>, reverse: bool, result: ScanResult) -> ScanResult {
     let bounds = parts.iter().filter_map(|part| part.resume.clone());
     let resume = if reverse { bounds.max() } else { bounds.min() };
     let within = |key: &Bytes| {
         resume.as_ref().is_none_or(|bound| if reverse { key >= bound } else { key < bound })
     };
-    let mut rows: BTreeMap<Bytes, KeyState> = BTreeMap::new();
-    for part in &mut parts {
-        for key in part.states.keys().filter(|key| within(key)) {
-            rows.entry(key.clone()).or_default();
-        }
-    }
+    let keys = parts.iter().flat_map(|part| part.states.keys()).filter(|key| within(key));
+    let mut rows: BTreeMap<_, _> = keys.map(|key| (key.clone(), KeyState::default())).collect();
     for (key, row) in &mut rows {
         for part in &parts {
             match part.states.get(key) {
@@ -456,10 +430,8 @@ fn join_pages(mut parts: Vec<ReplicaPage>, reverse: bool) -> ScanResult {
         resume,
         replicas: parts.iter().map(|part| part.node).collect(),
         context,
-        missing: Dots::new(),
         tentative: parts.iter().any(|part| part.tentative),
-        visible_after: None,
-        fallback: None,
+        ..result
     }
 }
 
@@ -517,7 +489,7 @@ mod tests {
     fn key_deleted_on_the_other_replica_has_no_values() {
         let ours = part(1, &[("a", 1), ("b", 2)], 2, None);
         let theirs = part(2, &[("a", 1)], 2, None);
-        let done = join_pages(vec![ours, theirs], false);
+        let done = join_pages(vec![ours, theirs], false, ScanResult::default());
         let live: Vec<_> = done.rows.iter().map(|(_, row)| row.live().len()).collect();
         assert_eq!(live, [1, 0]);
     }
@@ -526,7 +498,7 @@ mod tests {
     fn key_unknown_to_the_other_replica_is_returned() {
         let ours = part(1, &[("a", 1), ("b", 2)], 2, None);
         let theirs = part(2, &[("a", 1)], 1, None);
-        let done = join_pages(vec![ours, theirs], false);
+        let done = join_pages(vec![ours, theirs], false, ScanResult::default());
         assert!(done.rows.iter().all(|(_, row)| row.live().len() == 1));
     }
 
@@ -534,7 +506,7 @@ mod tests {
     fn pages_are_joined_as_far_as_all_of_them_reach() {
         let ours = part(1, &[("a", 1), ("c", 3)], 3, None);
         let theirs = part(2, &[("a", 1), ("b", 2)], 3, Some("c"));
-        let done = join_pages(vec![ours, theirs], false);
+        let done = join_pages(vec![ours, theirs], false, ScanResult::default());
         assert_eq!(done.resume, Some(Bytes::from_static(b"c")));
         let keys: Vec<_> = done.rows.iter().map(|(key, _)| key.clone()).collect();
         assert_eq!(keys, ["a", "b"]);

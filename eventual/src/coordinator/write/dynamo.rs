@@ -3,8 +3,6 @@
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
 //! instead of vector clocks.
 
-use std::time::Duration;
-
 use quorate_proto::internal::Store;
 use quorate_types::causal::Update;
 use quorate_types::planted::{Bug, is_planted};
@@ -21,13 +19,6 @@ use crate::error::EventualError;
 use crate::quorum::{Acks, Targets};
 use crate::replica::SyncHandle;
 use crate::request::{AppliedWrite, Fallback, SessionRequirement};
-
-/// A write that has been sent to the other holders.
-struct SentWrite {
-    waiter: Waiter,
-    /// The longest round trip to a primary.
-    farthest: Duration,
-}
 
 impl LocalWriter<'_> {
     /// Stores the write on this node, and waits until other nodes may see it. The strong rungs of a ladder fail with
@@ -96,9 +87,17 @@ impl LocalWriter<'_> {
         rungs: &[FeasibleRung],
         collected: &CollectedState,
     ) -> Result<(MetRung, Acks), EventualError> {
-        let sent = self.replicate(copy, targets, rungs);
-        let met = self.await_level(copy, &sent, rungs, collected).await?;
-        let tally = sent.waiter.acks();
+        let distances = targets.primaries.iter().map(|node| self.writer.host.peers.distance(*node));
+        let farthest = distances.max().unwrap_or_default();
+        let waiter = self.replicate(copy, targets, rungs);
+        let met = match copy.strong.met_rung {
+            Some((index, _)) => MetRung { index, fallback: None, is_committed: true },
+            None => {
+                self.await_rungs(&waiter, rungs, (&copy.applied, copy.log), collected, farthest)
+                    .await?
+            }
+        };
+        let tally = waiter.acks();
         if copy.strong.met_rung.is_none() {
             self.check_effect(copy, &tally, collected)?;
         }
@@ -109,13 +108,8 @@ impl LocalWriter<'_> {
     }
 
     /// Sends the write to the other holders.
-    fn replicate(
-        &self,
-        copy: &mut LocalCopy,
-        targets: Targets,
-        rungs: &[FeasibleRung],
-    ) -> SentWrite {
-        let LocalWriter { writer, request, placement, replica, .. } = *self;
+    fn replicate(&self, copy: &mut LocalCopy, targets: Targets, rungs: &[FeasibleRung]) -> Waiter {
+        let LocalWriter { writer, placement, replica, .. } = *self;
         let keeps_overlay_mark = copy.log == LogResult::Committed
             || copy.strong.met_rung.is_some()
             || !rungs.iter().any(|rung| placement.overlaps_majority(rung.copies));
@@ -123,7 +117,6 @@ impl LocalWriter<'_> {
             replica.raise_mark();
         }
         let stored = StoredWrite {
-            range: request.range,
             dot: copy.applied.record.dot,
             store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
             memory: copy.memory,
@@ -137,24 +130,7 @@ impl LocalWriter<'_> {
             "a hint is data: a stand-in's copy must not count as a primary's"
         );
         writer.retries.remember(&stored.store);
-        let distances = targets.primaries.iter().map(|node| writer.host.peers.distance(*node));
-        let farthest = distances.max().unwrap_or_default();
-        SentWrite { waiter: Replication::begin(&writer.replicator, stored, targets), farthest }
-    }
-
-    /// Waits for an eventual rung, unless the log has decided the write.
-    async fn await_level(
-        &self,
-        copy: &LocalCopy,
-        sent: &SentWrite,
-        rungs: &[FeasibleRung],
-        collected: &CollectedState,
-    ) -> Result<MetRung, EventualError> {
-        if let Some((index, _)) = copy.strong.met_rung {
-            return Ok(MetRung { index, fallback: None, is_committed: true });
-        }
-        self.await_rungs(&sent.waiter, rungs, (&copy.applied, copy.log), collected, sent.farthest)
-            .await
+        Replication::begin(&writer.replicator, stored, targets)
     }
 
     /// Fails if a majority of the primaries has stored a write that may have no effect there. Its retry has the same

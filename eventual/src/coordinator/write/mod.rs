@@ -135,25 +135,12 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(
-        host: Arc<Host>,
-        retries: Arc<Retries>,
-        replicas: Arc<Replicas>,
-        logs: Arc<RaftLogs>,
-        reader: Arc<Reader>,
-        replicator: Arc<Replicator>,
-    ) -> Writer {
-        Writer {
-            transit: Arc::new(Transit::new(host.clone(), logs.clone(), replicator.clone())),
-            host,
-            retries,
-            replicas,
-            logs,
-            reader,
-            replicator,
-            folds: Folds::default(),
-            counters: Default::default(),
-        }
+    pub(crate) fn new(reader: Arc<Reader>, replicator: Arc<Replicator>) -> Writer {
+        let (host, logs) = (reader.host.clone(), reader.logs.clone());
+        let (retries, replicas) = (reader.retries.clone(), reader.replicas.clone());
+        let transit = Arc::new(Transit::new(logs.clone(), replicator.clone()));
+        let (folds, counters) = Default::default();
+        Writer { host, retries, replicas, logs, reader, replicator, transit, folds, counters }
     }
 
     /// Moves on the writes that a replica has recovered from a crash, if there are any.

@@ -1,7 +1,7 @@
 //! Tracks the replication of one write: which nodes have it, which failed, and which stand-ins are asked
 //! instead. It continues until all have responded, whether or not the client is still waiting.
 //!
-//! Not here: when a level is met (`coordinator`), and sending to a node (`batching`).
+//! Not here: when a level is met (`rungs`), and sending to a node (`replicator`).
 
 use std::sync::Arc;
 
@@ -54,11 +54,9 @@ struct State {
 
 /// A locally stored write that is to be replicated.
 pub(crate) struct StoredWrite {
-    pub(crate) range: RangeId,
     pub(crate) dot: Dot,
     pub(crate) store: Store,
     pub(crate) memory: bool,
-
     /// The local replica that stores it.
     pub(crate) replica: Arc<Replica>,
     pub(crate) is_local_primary: bool,
@@ -121,7 +119,7 @@ impl Replication {
         }
         state.in_flight = recipients.len() + usize::from(!is_synced);
         let write = Arc::new(Replication {
-            range: stored.range,
+            range: stored.replica.range,
             memory: stored.memory,
             is_awaited: stored.store.holders_wanted > 1 || !is_synced,
             dot: stored.dot,

@@ -41,12 +41,8 @@ pub(crate) struct Transit {
 }
 
 impl Transit {
-    pub(crate) fn new(
-        host: Arc<Host>,
-        logs: Arc<RaftLogs>,
-        replicator: Arc<Replicator>,
-    ) -> Transit {
-        Transit { host, logs, replicator, probed_until: Mutex::default() }
+    pub(crate) fn new(logs: Arc<RaftLogs>, replicator: Arc<Replicator>) -> Transit {
+        Transit { host: logs.host.clone(), logs, replicator, probed_until: Mutex::default() }
     }
 
     /// Starts the task of a replica.
@@ -129,7 +125,6 @@ impl Transit {
     fn replicate(&self, replica: &Arc<Replica>, placement: &RangePlacement, write: OutgoingWrite) {
         let (key, deltas) = (write.key, vec![write.delta.encode()]);
         let stored = StoredWrite {
-            range: replica.range,
             dot: write.delta.dot,
             store: Store { key, deltas, holders_wanted: 1, ..Store::default() },
             memory: false,
