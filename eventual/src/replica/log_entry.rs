@@ -124,27 +124,21 @@ pub enum Step {
     },
 }
 
-fn put_bytes(to: &mut BytesMut, bytes: &[u8]) {
+fn put_bytes(to: &mut BytesMut, bytes: &Bytes) {
     let length = u32::try_from(bytes.len()).expect("entries are far below 4 GiB");
     to.put_u32(length);
     to.put_slice(bytes);
 }
 
-fn put_dot(to: &mut BytesMut, dot: Dot) {
+fn put_dot(to: &mut BytesMut, dot: &Dot) {
     to.put_u64(dot.actor.disk);
     to.put_u32(dot.actor.start);
     to.put_u64(dot.counter);
 }
 
-fn put_count(to: &mut BytesMut, count: usize) {
-    to.put_u32(u32::try_from(count).expect("steps are bounded"));
-}
-
-fn put_dots(to: &mut BytesMut, dots: &[Dot]) {
-    put_count(to, dots.len());
-    for dot in dots {
-        put_dot(to, *dot);
-    }
+fn put_list<T>(to: &mut BytesMut, list: &[T], put: impl Fn(&mut BytesMut, &T)) {
+    to.put_u32(u32::try_from(list.len()).expect("steps are bounded"));
+    list.iter().for_each(|item| put(to, item));
 }
 
 fn take_bytes(from: &mut Bytes) -> Option<Bytes> {
@@ -275,10 +269,7 @@ impl Step {
                 to.reserve(9 + key.len() + bytes);
                 to.put_u8(ACCEPT);
                 put_bytes(&mut to, key);
-                put_count(&mut to, deltas.len());
-                for delta in deltas {
-                    put_bytes(&mut to, delta);
-                }
+                put_list(&mut to, deltas, put_bytes);
             }
             Step::Join { key, state } => {
                 to.put_u8(JOIN);
@@ -295,20 +286,19 @@ impl Step {
             }
             Step::StoreHints { hints } => {
                 to.put_u8(STORE_HINTS);
-                put_count(&mut to, hints.len());
-                for (dot, hint) in hints {
-                    put_dot(&mut to, *dot);
-                    hint.put(&mut to);
-                }
+                put_list(&mut to, hints, |to, (dot, hint)| {
+                    put_dot(to, dot);
+                    hint.put(to);
+                });
             }
             Step::HintsDelivered { node, dots } => {
                 to.put_u8(HINTS_DELIVERED);
                 to.put_u64(node.0);
-                put_dots(&mut to, dots);
+                put_list(&mut to, dots, put_dot);
             }
             Step::DeleteHints { dots } => {
                 to.put_u8(DELETE_HINTS);
-                put_dots(&mut to, dots);
+                put_list(&mut to, dots, put_dot);
             }
             Step::BeginCopy => to.put_u8(BEGIN_COPY),
             Step::Filled => to.put_u8(FILLED),
@@ -319,27 +309,20 @@ impl Step {
             }
             Step::Trim { keys } => {
                 to.put_u8(TRIM);
-                put_count(&mut to, keys.len());
-                for key in keys {
-                    put_bytes(&mut to, key);
-                }
+                put_list(&mut to, keys, put_bytes);
             }
             Step::Left => to.put_u8(LEFT),
             Step::Close { incarnations } => {
                 to.put_u8(CLOSE);
-                put_count(&mut to, incarnations.len());
-                for (disk, start) in incarnations {
+                put_list(&mut to, incarnations, |to, (disk, start)| {
                     to.put_u64(*disk);
                     to.put_u32(*start);
-                }
+                });
             }
             Step::Expire { deadline, keys, rule } => {
                 to.put_u8(EXPIRE[usize::from(rule.with_winner)][usize::from(rule.whole_counters)]);
                 to.put_u64(deadline.0);
-                put_count(&mut to, keys.len());
-                for key in keys {
-                    put_bytes(&mut to, key);
-                }
+                put_list(&mut to, keys, put_bytes);
             }
         }
         to.freeze()

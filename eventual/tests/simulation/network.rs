@@ -52,6 +52,8 @@ struct State {
     started: Instant,
     /// Callers detect a lost message only by timeout, not immediately.
     is_silent: bool,
+    /// Added to the delay of every message.
+    latency: Duration,
 }
 
 /// A peer's previous and current reachability, and when it changed.
@@ -82,6 +84,7 @@ impl Network {
             detector_states: BTreeMap::new(),
             started: Instant::now(),
             is_silent: false,
+            latency: Duration::ZERO,
         })))
     }
 
@@ -111,6 +114,10 @@ impl Network {
     /// From now on, lost messages are detected only by timeout.
     pub fn lose_silently(&self) {
         self.0.lock().is_silent = true;
+    }
+
+    pub fn set_latency(&self, latency: Duration) {
+        self.0.lock().latency = latency;
     }
 
     pub fn set_fault_rates(&self, fault_rates: FaultRates) {
@@ -200,7 +207,7 @@ impl Network {
         } else {
             DELAY_MAX_MICROSECONDS
         };
-        Delivery::After(Duration::from_micros(20 + state.rng.below(max_delay)))
+        Delivery::After(state.latency + Duration::from_micros(20 + state.rng.below(max_delay)))
     }
 
     fn target(&self, to: NodeId) -> Option<EventualNode> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
-use quorate_eventual::EventualNode;
+use quorate_eventual::{EventualNode, ReadRequest, ScanRequest, WriteRung};
 use quorate_proto::internal::{
     ClockMerge, EventualRequest, Store, Stores, TreeRoot, eventual_request::Request,
     eventual_response::Response,
@@ -309,4 +309,42 @@ fn a_busy_range_is_repaired_at_longer_intervals() {
         let changes = repair_bytes[5..].windows(2).filter(|it| it[0] != it[1]);
         assert!((1..=3).contains(&changes.count()), "{repair_bytes:?}");
     });
+}
+
+/// Fixed timeouts of 1 to 10 s failed requests that had time left, although every node was reachable.
+#[test]
+fn requests_wait_for_slow_primaries_until_their_deadline() {
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let outcome = run(1, quiet(), |world: SharedWorld| async move {
+        let node = node_with_tree(&world, 0).await;
+        while !node.measurements(SIBLINGS).unwrap().iter().all(|it| it.reachable) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        world.network.set_latency(Duration::from_secs(6));
+        let (range, copies) = (SIBLINGS, Copies::Quorum);
+        let strict = WriteRung { strict: true, ..rung(copies, TIMEOUT) };
+        let put = write_request(range, key(1), Update::Put("value".into()), strict);
+        assert_eq!(node.write(&put).await.unwrap().fallback, None);
+
+        let (wanted, deadline) = (Default::default, tokio::time::Instant::now() + TIMEOUT);
+        let get =
+            ReadRequest { range, key: key(1), copies, strict: true, wanted: wanted(), deadline };
+        assert_eq!(node.read(get).await.unwrap().state.live().len(), 1);
+
+        let (start, end, wanted) = (Bytes::new(), Bytes::new(), wanted());
+        let (reverse, rows_max, bytes_max) = (false, 10, 1 << 20);
+        let scan = ScanRequest {
+            range,
+            start,
+            end,
+            reverse,
+            rows_max,
+            bytes_max,
+            copies,
+            wanted,
+            deadline,
+        };
+        assert_eq!(node.scan(scan).await.unwrap().rows.len(), 1);
+    });
+    assert_eq!(outcome.violations, Vec::<String>::new());
 }
