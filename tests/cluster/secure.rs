@@ -162,12 +162,7 @@ async fn connect_as_peer(cluster: &mut Cluster, dir: &Path) -> Result<(), Status
     let endpoint = Endpoint::from_shared(address).unwrap();
     let channel = endpoint.connect_with_connector(connector).await.unwrap();
     let mut request = Request::new(futures::stream::pending::<Frame>());
-    let headers = [
-        ("quorate-from", "2"),
-        ("quorate-to", "1"),
-        ("quorate-cluster", "test"),
-        ("quorate-class", "bulk"),
-    ];
+    let headers = [("quorate-from", "2"), ("quorate-to", "1"), ("quorate-cluster", "test")];
     for (name, value) in headers {
         request.metadata_mut().insert(name, value.parse().unwrap());
     }

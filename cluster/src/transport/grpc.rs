@@ -53,7 +53,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const HEADER_FROM: &str = "quorate-from";
 const HEADER_TO: &str = "quorate-to";
 const HEADER_CLUSTER: &str = "quorate-cluster";
-const HEADER_CLASS: &str = "quorate-class";
 /// Present if the dialler expects empty frames.
 const HEADER_KEEPALIVE: &str = "quorate-keepalive";
 
@@ -85,17 +84,12 @@ impl Drop for PeerLanes {
 }
 
 /// The gRPC implementation of the peer transport.
+#[derive(Debug)]
 pub struct GrpcTransport {
     options: TransportOptions,
     handler: OnceLock<Weak<dyn PeerHandler>>,
     peers: RwLock<HashMap<NodeId, PeerLanes>>,
     fallbacks: Mutex<HashMap<NodeId, String>>,
-}
-
-impl std::fmt::Debug for GrpcTransport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GrpcTransport").field("options", &self.options).finish_non_exhaustive()
-    }
 }
 
 impl GrpcTransport {
@@ -200,7 +194,7 @@ impl Dialler {
     /// One connection of each class, from dialling until the first of them ends.
     async fn exchange(&self) -> Result<(), String> {
         let certificates = self.options.credentials.as_ref().map(|it| it.changes());
-        let opened = try_join_all(Class::ALL.map(|class| self.open(class))).await?;
+        let opened = try_join_all(Class::ALL.map(|_| self.open())).await?;
         let held = Class::ALL.into_iter().zip(opened).map(|(class, (sender, responses))| {
             self.lanes[class as usize].connect(sender);
             Box::pin(self.hold(class, responses, certificates.clone()))
@@ -213,13 +207,10 @@ impl Dialler {
     }
 
     /// Opens one stream. Returns its queue, and the peer's side of it.
-    async fn open(
-        &self,
-        class: Class,
-    ) -> Result<(mpsc::Sender<Envelope>, Streaming<Frame>), String> {
+    async fn open(&self) -> Result<(mpsc::Sender<Envelope>, Streaming<Frame>), String> {
         let channel = self.connect().await?;
         let (sender, receiver) = self.queue();
-        Ok((sender, self.call(class, channel, receiver).await?))
+        Ok((sender, self.call(channel, receiver).await?))
     }
 
     /// Keeps a stream open until it ends, also across changes of the certificates.
@@ -278,7 +269,7 @@ impl Dialler {
         let ended = tokio::time::timeout(RESPONSE_TIMEOUT, await_end(responses)).await;
         let ended = ended.map_err(|_| "old connection did not close in time")?;
         ended.map_err(|status| status.message().to_string())?;
-        *responses = self.call(class, channel, receiver).await?;
+        *responses = self.call(channel, receiver).await?;
         tracing::debug!(to = %self.to, ?class, "connected with new certificates");
         Ok(())
     }
@@ -286,14 +277,13 @@ impl Dialler {
     /// Opens a stream that sends the queue's messages.
     async fn call(
         &self,
-        class: Class,
         channel: Channel,
         queue: mpsc::Receiver<Envelope>,
     ) -> Result<Streaming<Frame>, String> {
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
             .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES);
-        let request = self.request(class, frames(queue))?;
+        let request = self.request(frames(queue))?;
         let calling = tokio::time::timeout(RESPONSE_TIMEOUT, client.exchange(request));
         match calling.await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -341,13 +331,12 @@ impl Dialler {
         })
     }
 
-    fn request<S>(&self, class: Class, frames: S) -> Result<Request<S>, String> {
+    fn request<S>(&self, frames: S) -> Result<Request<S>, String> {
         let mut request = Request::new(frames);
         let headers = [
             (HEADER_FROM, self.options.node.0.to_string()),
             (HEADER_TO, self.to.0.to_string()),
             (HEADER_CLUSTER, self.options.cluster.clone()),
-            (HEADER_CLASS, format!("{class:?}").to_lowercase()),
             (HEADER_KEEPALIVE, true.to_string()),
         ];
         for (name, value) in headers {

@@ -63,11 +63,8 @@ pub enum DeliveryEvent {
     Redelivered,
 }
 
-type ObserverFn = dyn Fn(NodeId, NodeId, Class, &Envelope, DeliveryEvent) + Send + Sync;
-
 /// Observes every message: its sender, receiver, class, content and delivery event.
-#[derive(Clone, Default)]
-struct Observer(Option<Arc<ObserverFn>>);
+type Observer = dyn Fn(NodeId, NodeId, Class, &Envelope, DeliveryEvent) + Send + Sync;
 
 /// All links of a simulated cluster.
 #[derive(Clone, Default)]
@@ -110,7 +107,7 @@ struct State {
     slow: BTreeMap<NodeId, u64>,
     last_number: u64,
     delivered: u64,
-    watcher: Observer,
+    watcher: Option<Arc<Observer>>,
     records_startups: bool,
     /// The messages that each node received shortly after its process started.
     startup_messages: BTreeMap<NodeId, StartupMessages>,
@@ -172,6 +169,30 @@ impl State {
     /// Uses no random number for a rate of zero, so that fault-free runs of a seed stay unchanged.
     fn chance(&mut self, lane: Lane, per_mille: u64) -> bool {
         per_mille > 0 && self.below(lane, 1_000) < per_mille
+    }
+
+    /// Whether `from` learns that `to` refuses connections.
+    fn is_refused(&self, from: NodeId, to: NodeId) -> bool {
+        self.refusing.contains(&to)
+            && !self.blocked.contains(&(from, to))
+            && !self.blocked.contains(&(to, from))
+    }
+
+    fn record_delay(&mut self, from: NodeId, to: NodeId, delay: Duration) {
+        let longest = self.delays.entry((from, to)).or_default();
+        *longest = delay.max(*longest);
+    }
+
+    /// Counts a message of a lane, and returns whether it is the one to drop.
+    fn should_drop(&mut self, lane: &Lane) -> bool {
+        match self.losses.get_mut(lane) {
+            Some(0) => self.losses.remove(lane).is_some(),
+            Some(passing) => {
+                *passing -= 1;
+                false
+            }
+            None => false,
+        }
     }
 
     /// When the last byte of a message has left its sender, if the first may leave at `begin`. The busy lanes of a link
@@ -293,10 +314,8 @@ impl SimulatedNetwork {
             return;
         }
         let before = state.startup_messages.insert(node, StartupMessages::new());
-        let startup_messages = before.filter(|startup_messages| startup_messages.should_replay);
-        let messages =
-            startup_messages.map_or(Vec::new(), |startup_messages| startup_messages.messages);
-        let mut replayed = messages;
+        let mut replayed =
+            before.filter(|it| it.should_replay).map_or(Vec::new(), |it| it.messages);
         replayed
             .retain(|(_, from, class, _)| state.chance((*from, node, *class), REPLAYED_PER_MILLE));
         drop(state);
@@ -378,8 +397,7 @@ impl SimulatedNetwork {
     /// Messages in flight still arrive.
     pub fn break_connections(&self, node: NodeId, to: NodeId) {
         self.state.lock().record_delay(node, to, Duration::MAX);
-        let handler = self.state.lock().handlers.get(&node).cloned();
-        if let Some(handler) = handler.and_then(|handler| handler.upgrade()) {
+        if let Some(handler) = self.handler(node) {
             handler.lost(to);
         }
     }
@@ -432,12 +450,12 @@ impl SimulatedNetwork {
         &self,
         observer: impl Fn(NodeId, NodeId, Class, &Envelope, DeliveryEvent) + Send + Sync + 'static,
     ) {
-        self.state.lock().watcher = Observer(Some(Arc::new(observer)));
+        self.state.lock().watcher = Some(Arc::new(observer));
     }
 
     fn notify_observer(&self, (from, to, class): Lane, envelope: &Envelope, event: DeliveryEvent) {
         let watcher = self.state.lock().watcher.clone();
-        if let Some(observer) = watcher.0 {
+        if let Some(observer) = watcher {
             observer(from, to, class, envelope, event);
         }
     }
@@ -464,14 +482,8 @@ impl SimulatedNetwork {
     }
 
     /// When a message sent now arrives: delayed, but not before the one sent before it.
-    fn schedule(
-        &self,
-        from: NodeId,
-        to: NodeId,
-        class: Class,
-        message: Message,
-    ) -> Option<(Instant, u64)> {
-        let (mut state, lane) = (self.state.lock(), (from, to, class));
+    fn schedule(&self, lane: Lane, message: Message) -> Option<(Instant, u64)> {
+        let (mut state, (from, to, _)) = (self.state.lock(), lane);
         if state.blocked.contains(&(from, to)) || state.should_drop(&lane) {
             return None;
         }
@@ -507,7 +519,7 @@ impl SimulatedNetwork {
         let delay = Duration::from_micros(DELAY_MIN_MICROSECONDS + extra);
         let link_latency = state.link_latencies.get(&(from, to)).copied().unwrap_or_default();
         let arrival = begin + state.base_latency + link_latency + delay;
-        let busy = state.busy_until.entry((from, to, class)).or_insert(arrival);
+        let busy = state.busy_until.entry(lane).or_insert(arrival);
         *busy = (*busy).max(arrival);
         Some((*busy, number))
     }
@@ -519,10 +531,10 @@ impl SimulatedNetwork {
     }
 
     fn dispatch(&self, lane: Lane, message: Message) {
-        let watched = self.state.lock().watcher.0.is_some();
+        let watched = self.state.lock().watcher.is_some();
         let observed = watched.then(|| message.envelope.clone());
         let (from, to, class) = lane;
-        let scheduled = self.schedule(from, to, class, message);
+        let scheduled = self.schedule(lane, message);
         let delay = scheduled.map_or(Duration::MAX, |(arrival, _)| arrival - Instant::now());
         self.state.lock().record_delay(from, to, delay);
         if let Some(envelope) = observed {
@@ -573,44 +585,13 @@ impl SimulatedNetwork {
     }
 }
 
-impl State {
-    /// Whether `from` learns that `to` refuses connections.
-    fn is_refused(&self, from: NodeId, to: NodeId) -> bool {
-        self.refusing.contains(&to)
-            && !self.blocked.contains(&(from, to))
-            && !self.blocked.contains(&(to, from))
-    }
-
-    fn record_delay(&mut self, from: NodeId, to: NodeId, delay: Duration) {
-        let longest = self.delays.entry((from, to)).or_default();
-        *longest = delay.max(*longest);
-    }
-
-    /// Counts a message of a lane, and returns whether it is the one to drop.
-    fn should_drop(&mut self, lane: &Lane) -> bool {
-        match self.losses.get_mut(lane) {
-            Some(0) => self.losses.remove(lane).is_some(),
-            Some(passing) => {
-                *passing -= 1;
-                false
-            }
-            None => false,
-        }
-    }
-}
-
 /// One node's transport on a simulated network.
+#[derive(Debug)]
 pub struct Link {
     node: NodeId,
     network: SimulatedNetwork,
     handler: OnceLock<Weak<dyn PeerHandler>>,
     incarnation: u64,
-}
-
-impl std::fmt::Debug for Link {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Link").field("node", &self.node).finish_non_exhaustive()
-    }
 }
 
 impl PeerTransport for Link {
