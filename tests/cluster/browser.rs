@@ -31,13 +31,17 @@ pub struct Browser {
     last_request_id: u64,
     session: Option<String>,
     errors: Vec<Value>,
-    _profile: TempDir,
+    profile: TempDir,
 }
 
 impl Browser {
     /// Starts a browser with a blank page at phone width.
     pub fn start(chromium: &Path) -> Browser {
-        let profile = tempfile::tempdir().unwrap();
+        Browser::start_in(chromium, tempfile::tempdir().unwrap())
+    }
+
+    /// Like `start`, with a directory that is both its profile and its home.
+    pub fn start_in(chromium: &Path, profile: TempDir) -> Browser {
         let pipes = ["questions", "answers"].map(|name| profile.path().join(name));
         let status = std::process::Command::new("mkfifo").args(&pipes).status();
         assert!(status.unwrap().success());
@@ -48,7 +52,13 @@ impl Browser {
             .args(&pipes)
             .arg(chromium)
             .args(["--headless=new", "--no-sandbox", "--disable-gpu"])
+            .args([
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--disable-sync",
+            ])
             .arg("--remote-debugging-pipe")
+            .env("HOME", profile.path())
             .arg(format!("--user-data-dir={}", profile.path().display()));
         let process = Process::start(&mut shell, &profile.path().join("output")).unwrap();
         let requests = File::options().write(true).open(&pipes[0]).unwrap();
@@ -69,7 +79,7 @@ impl Browser {
             last_request_id: 0,
             session: None,
             errors: Vec::new(),
-            _profile: profile,
+            profile,
         };
         let page = browser.call("Target.createTarget", json!({"url": "about:blank"}));
         let attach_params = json!({"targetId": page["targetId"], "flatten": true});
@@ -109,34 +119,98 @@ impl Browser {
         self.call("Page.navigate", json!({"url": address}));
     }
 
-    /// Evaluates a JavaScript expression in the page.
+    /// Follows a link to `#/PAGE` within the open page, and returns once the page has reacted.
+    pub fn go(&mut self, page: &str) {
+        self.evaluate(&format!(
+            "new Promise((done) => {{
+                const before = location.hash;
+                addEventListener('hashchange', () => done());
+                location.hash = '#/' + {page:?};
+                if (location.hash === before) done();
+            }})"
+        ));
+    }
+
+    /// Loads the page again, and returns once the old one is gone.
+    pub fn reload(&mut self) {
+        let address = self.evaluate("location.href");
+        self.open("about:blank");
+        self.open(address.as_str().unwrap());
+    }
+
+    /// Evaluates a JavaScript expression in the page, and waits for it if it is a promise.
     pub fn evaluate(&mut self, expression: &str) -> Value {
-        let params = json!({"expression": expression, "returnByValue": true});
+        let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
-    /// Waits until the page contains the given text.
-    pub fn wait_for_text(&mut self, expected: &str) {
+    /// The visible text of the page.
+    pub fn text(&mut self) -> String {
+        self.evaluate("document.body?.innerText").as_str().unwrap_or_default().to_owned()
+    }
+
+    /// The text of each element that matches a CSS selector.
+    pub fn texts(&mut self, selector: &str) -> Vec<String> {
+        self.properties(selector, "textContent")
+    }
+
+    /// A property, whose value is a string, of each element that matches a CSS selector.
+    pub fn properties(&mut self, selector: &str, name: &str) -> Vec<String> {
+        let all = format!("[...document.querySelectorAll({selector:?})].map((it) => it.{name})");
+        serde_json::from_value(self.evaluate(&all)).unwrap_or_default()
+    }
+
+    /// Waits until a condition holds.
+    pub fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&mut Browser) -> bool) {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        loop {
-            let text = self.evaluate("document.body?.innerText ?? ''");
-            let text = text.as_str().unwrap_or_default();
-            if text.contains(expected) {
-                return;
+        while !condition(self) {
+            if Instant::now() > deadline {
+                let text = self.text();
+                panic!("no {what} in: {text:.4000}\n{:?}", self.errors);
             }
-            let errors = &self.errors;
-            assert!(Instant::now() < deadline, "no `{expected}` in: {text}\n{errors:?}");
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Activates the first button or link with this text, by keyboard. An open dialog takes precedence.
-    pub fn press(&mut self, label: &str) {
-        self.wait_for_text(label);
-        self.evaluate(&format!(
+    /// Waits until the page contains the given text.
+    pub fn wait_for_text(&mut self, expected: &str) {
+        self.wait_until(&format!("`{expected}`"), |browser| browser.text().contains(expected));
+    }
+
+    /// Focuses the first enabled button or link with this text. An open dialog takes precedence.
+    fn focus(&mut self, label: &str) {
+        let script = format!(
             "[...(document.querySelector('dialog[open]') ?? document).querySelectorAll('button, a')]\
-             .find((one) => one.textContent.includes({label:?})).focus()"
-        ));
+             .find((one) => one.textContent.includes({label:?}) && !one.ariaDisabled).focus() ?? true"
+        );
+        self.wait_until(&format!("button `{label}`"), |browser| browser.evaluate(&script) == true);
+    }
+
+    /// Replaces the text of the field that matches a CSS selector, as by typing.
+    pub fn fill(&mut self, selector: &str, text: &str) {
+        let script = format!(
+            "((field) => (field.focus(), field.select(), true))(document.querySelector({selector:?}))"
+        );
+        self.wait_until(selector, |browser| browser.evaluate(&script) == true);
+        self.call("Input.insertText", json!({"text": text}));
+    }
+
+    /// Presses the button `Download`, and returns the contents of the file, which must have this name.
+    pub fn download(&mut self, name: &str) -> Vec<u8> {
+        let dir = tempfile::tempdir_in(self.profile.path()).unwrap();
+        let behavior = json!({"behavior": "allow", "downloadPath": dir.path()});
+        self.call("Browser.setDownloadBehavior", behavior);
+        self.press("Download");
+        // Until the download ends, there is a temporary file too.
+        let file = dir.path().join(name);
+        let is_alone = || std::fs::read_dir(dir.path()).unwrap().count() == 1;
+        self.wait_until("download", |_| file.exists() && is_alone());
+        std::fs::read(file).unwrap()
+    }
+
+    /// Activates the first enabled button or link with this text, by keyboard. An open dialog takes precedence.
+    pub fn press(&mut self, label: &str) {
+        self.focus(label);
         for kind in ["keyDown", "keyUp"] {
             let enter =
                 json!({"type": kind, "key": "Enter", "windowsVirtualKeyCode": 13, "text": "\r"});
@@ -153,13 +227,24 @@ impl Browser {
 
     /// Clicks with the mouse in the middle of the element with this `aria-label`.
     pub fn click(&mut self, label: &str) {
+        self.click_on(&format!("document.querySelector('[aria-label={label:?}]')"), 1);
+    }
+
+    /// Like `press`, with a double click of the mouse.
+    pub fn double_click(&mut self, label: &str) {
+        self.focus(label);
+        self.click_on("document.activeElement", 2);
+    }
+
+    fn click_on(&mut self, element: &str, clicks: u64) {
         let point = self.evaluate(&format!(
-            "(({{x, y, width, height}}) => [x + width / 2, y + height / 2])\
-             (document.querySelector('[aria-label={label:?}]').getBoundingClientRect())"
+            "(({{x, y, width, height}}) => [x + width / 2, y + height / 2])({element}.getBoundingClientRect())"
         ));
-        for kind in ["mousePressed", "mouseReleased"] {
-            let event = json!({"type": kind, "x": point[0], "y": point[1], "button": "left", "clickCount": 1});
-            self.call("Input.dispatchMouseEvent", event);
+        for count in 1..=clicks {
+            for kind in ["mousePressed", "mouseReleased"] {
+                let event = json!({"type": kind, "x": point[0], "y": point[1], "button": "left", "clickCount": count});
+                self.call("Input.dispatchMouseEvent", event);
+            }
         }
     }
 

@@ -154,7 +154,10 @@ async fn page_leads_from_a_partition_to_resolved_siblings() {
     browser.wait_for_text(&row("linearizable", ["open | locked"; 3]));
     browser.wait_for_text("Hints waiting\t0 B\t0 B\t0 B");
     browser.screenshot("siblings");
-    browser.press("Keep locked");
+    browser.double_click("Keep locked");
+    browser.wait_for_text("and drop 1 other value?");
+    browser.double_click("Keep locked");
+    browser.wait_for_text("of door. The other values were discarded.");
     for level in ["linearizable", "eventual:one"] {
         browser.wait_for_text(&row(level, ["locked"; 3]));
     }

@@ -1,13 +1,24 @@
 //! Opens every console page in a browser, for a healthy cluster, one without a majority, and one with 2,000
 //! ranges. User data must be rendered as text. Screenshots are saved in `target/tmp/console`.
+//!
+//! Each submodule tests one rule of the console, with the command line as the reference.
+
+mod access;
+mod actions;
+mod configuration;
+mod freshness;
+mod lists;
+mod values;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
-use quorate_client::WriteOptions;
+use quorate_client::{Client, WriteOptions};
 
 use crate::browser::{Browser, PHONE_WIDTH};
 use crate::chromium::chromium;
+use crate::cli::{BINARY, Cli, CommandOutput, run_to_completion};
 use crate::harness::{Cluster, wait_until, write_at};
 use crate::http::expect;
 
@@ -17,6 +28,52 @@ const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
 const FIRST_PAINT_MAX_MS: f64 = 300.0;
 /// Alternative limit for a busy machine, as a multiple of the time to paint a one-word page.
 const FIRST_PAINT_MAX_FACTOR: f64 = 3.0;
+
+/// Starts a browser in a desktop window, and opens `#/PAGE` of a node's console.
+fn open_console(node: impl std::fmt::Display, page: &str) -> Browser {
+    let mut browser = Browser::start(&chromium());
+    browser.widen();
+    browser.open(&format!("http://{node}/#/{page}"));
+    browser.wait_for_text("Cluster");
+    browser
+}
+
+/// Runs a command line as a user who has pasted it into a shell. The user's editor writes `merged`.
+async fn paste(cli: &Cli, line: &str, stdin: &[u8]) -> CommandOutput {
+    let (dir, path) = (Path::new(BINARY).parent().unwrap(), std::env::var("PATH").unwrap());
+    let mut shell = cli.program("bash");
+    shell.env("PATH", format!("{}:{path}", dir.display())).env("VISUAL", "echo merged >");
+    shell.args(["-c", line]);
+    run_to_completion(shell, stdin).await
+}
+
+/// Runs the commands that the page suggests, of which there must be one at least, and returns the last one's output.
+pub async fn run_suggested(browser: &mut Browser, cli: &Cli) -> CommandOutput {
+    browser.wait_until("command", |browser| !browser.texts(".command code").is_empty());
+    let mut last = None;
+    for line in browser.texts(".command code") {
+        let output = paste(cli, &line, b"").await;
+        assert_eq!(output.code, 0, "{line}: {output:?}");
+        last = Some(output);
+    }
+    last.unwrap()
+}
+
+/// Gives a key two siblings, the first written through the log.
+async fn put_siblings(client: &Client, key: &'static str, second_level: &str) {
+    client.put(key, "first").await.unwrap();
+    let blind = WriteOptions { context: Some("".into()), ..write_at(second_level) };
+    client.put_with(key, "second", blind).await.unwrap();
+}
+
+/// Applies settings to a prefix as one step.
+async fn apply(client: &Client, prefix: &str, settings: &[(&str, &[u8])]) {
+    let config = client.config(prefix).unwrap();
+    let bundle =
+        settings.iter().map(|(key, value)| ((*key).to_owned().into(), value.to_vec().into()));
+    let plan = config.plan(bundle.collect(), false).await.unwrap();
+    config.apply(&plan, "ann", "").await.unwrap();
+}
 
 /// Opens each page and waits for its expected text.
 fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str)]) {
@@ -162,7 +219,7 @@ async fn console_renders_healthy_and_minority_cluster() {
         ("#/ranges", "All ranges"),
         ("#/ranges", "can be reached"),
         ("#/traffic", "Served at"),
-        ("#/config/default/app", "Key prefix"),
+        ("#/config/default/app", "Prefix or setting"),
         ("#/flags", "Enable"),
     ];
     visit(&mut browser, &console, "alone", &minority);

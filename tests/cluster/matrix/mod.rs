@@ -21,8 +21,8 @@ mod copiers;
 mod front_ends;
 mod readers;
 mod seen;
-mod source;
-mod states;
+pub mod source;
+pub mod states;
 
 use std::collections::BTreeSet;
 

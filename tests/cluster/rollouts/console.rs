@@ -44,8 +44,9 @@ async fn console_shows_rollout_instances_and_drift() {
     }
     browser.screenshot("rollout-rolled-back");
     browser.wait_for_text("Failed rollouts");
-    apply(&cluster, 0, "version: new", "--stages 1 --bake 1h --detach").await;
+    apply(&cluster, 0, "version: new", "--stages 1 --bake 3690s --detach").await;
     browser.wait_for_text("+ new");
+    browser.wait_for_text("Bake time: 3690s.");
     let api = crate::http_api::Api::of(&mut cluster, 1);
     for (action, words) in [
         ("roll-back?prefix=app&step=1", "Rollout 2 is running"),
@@ -59,6 +60,11 @@ async fn console_shows_rollout_instances_and_drift() {
     }
     browser.press("Abort");
     browser.press("Abort");
+    browser.wait_for_text("aborted by an operator");
+    browser.wait_for_text("Aborted rollout 2 of app.");
+    apply(&cluster, 0, "version: newer", "--stages 1 --bake 1h --detach").await;
+    browser.wait_for_text("+ newer");
+    crate::console::run_suggested(&mut browser, &cluster.cli()).await;
     browser.wait_for_text("aborted by an operator");
     assert_eq!(browser.evaluate("document.querySelectorAll('main img').length"), 0);
     assert!(browser.evaluate("document.documentElement.scrollWidth").as_u64() <= Some(PHONE_WIDTH));
