@@ -12,8 +12,8 @@ use quorate_types::invariant;
 use crate::consensus::state_machine::AppliedState;
 use crate::group::Group;
 
-/// A replica that has been open for this long has heard from the replicas that it can reach.
-const DISCOVERY_TIME: Duration = Duration::from_secs(2);
+/// A node or replica that has just started, and those that can reach it, hear of each other within this time.
+pub(crate) const DISCOVERY_TIME: Duration = Duration::from_secs(2);
 
 /// Where a replica is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,6 +17,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::group::phase::DISCOVERY_TIME;
 use crate::node::catalog_updater::UpdateError;
 use crate::node::status::node_only_request;
 use crate::node::{Inner, RaftNode};
@@ -26,10 +27,7 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A node that still sends heartbeats after this long counts as alive, even if it responds to no request.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to wait for a replacement that has just started to be detected as reachable.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Progress of a replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,7 +193,7 @@ impl Inner {
             None => view.spares_for(old),
         };
         let first = *candidates.first().ok_or(ReplaceError::NoSpare)?;
-        let deadline = Instant::now() + DETECTION_TIMEOUT;
+        let deadline = Instant::now() + DISCOVERY_TIME;
         loop {
             for node in &candidates {
                 if self.peers.is_connected_to(*node)
@@ -223,7 +221,7 @@ impl Inner {
             {
                 return true;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.peers.news().changed().await;
         }
         false
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_raft::testing::pause_apply;
-use quorate_types::{KeyspaceOptions, Partitioning};
+use quorate_types::{KeyspaceOptions, LeaseId, Partitioning};
 
 use crate::simulation::clients::{deadline_in, put};
 use crate::simulation::world::{Settings, SharedWorld, run_all};
@@ -65,6 +65,21 @@ async fn transfer_while_a_follower_waits(world: SharedWorld) {
 #[test]
 fn leadership_avoids_a_follower_that_lags_in_apply() {
     run_all(1, &settings(), transfer_while_a_follower_waits);
+}
+
+async fn renew_while_the_leader_waits(world: SharedWorld) {
+    let leader = world.group(world.await_leader().await).unwrap();
+    let paused = leader.clone();
+    tokio::spawn(async move { pause_apply(&paused, PAUSE / 3).await });
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    // The lease does not exist, which only an applied entry can report.
+    assert_eq!(leader.keep_alive(vec![LeaseId(1)], deadline_in(PAUSE)).await, Ok(vec![0]));
+    world.count_completed();
+}
+
+#[test]
+fn keep_alive_waits_for_a_slow_leader_until_its_deadline() {
+    run_all(1, &settings(), renew_while_the_leader_waits);
 }
 
 async fn follow_many_ranges_with_slow_flushes(world: SharedWorld) {

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_types::NodeId;
 use tokio::sync::watch;
 
@@ -17,7 +16,7 @@ pub(crate) struct News {
 }
 
 impl News {
-    /// Returns once there is news since the last call: after at most [`HEARTBEAT_INTERVAL`] on a running node.
+    /// Returns once there is news since the last call: after at most one heartbeat interval on a running node.
     pub(crate) async fn changed(&mut self) {
         // Both senders live as long as the node.
         tokio::select! {
@@ -55,11 +54,8 @@ impl Peers {
         }
     }
 
-    /// Returns once `peer` is not connected. One that is not connected now has one heartbeat to return.
+    /// Returns once `peer` is not connected.
     pub(crate) async fn await_disconnection(&self, peer: NodeId) {
-        if !self.is_connected_to(peer) {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        }
         // The notification is repeated with each heartbeat, so none is missed for long.
         while self.is_connected_to(peer) {
             self.disconnection.notified().await;
