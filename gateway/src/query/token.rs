@@ -35,7 +35,7 @@ impl Queries {
         if !is_bounded || !catalog.access().is_enabled() {
             return Ok(token.encode(Kind::Query, self.cluster));
         }
-        token.key = self.scanner.encrypt_position(&token.key)?;
+        token.key = self.scanner.encrypt_position(&token.key, deadline).await?;
         Ok(token.encode(Kind::EncryptedQuery, self.cluster))
     }
 
