@@ -35,7 +35,7 @@ async fn comparison_reports_availability_on_each_side_of_partition() {
         assert!(strong < 0.5 && eventual > 0.5, "{operation}: {strong}, {eventual}: {results}");
     }
     let report = lab.read("report.html");
-    assert!(report.contains("<svg") && report.contains("held"), "{report}");
+    assert!(report.contains("<svg") && report.contains("passed"), "{report}");
     let samples = lab.read("samples.jsonl");
     assert!(samples.lines().count() > 500, "{samples}");
     assert!(!lab.dir.join("data").exists(), "a successful run must remove its data");

@@ -93,7 +93,7 @@ impl Comparison {
         let leader = if setup.ranges == 1 { "leader" } else { "leader of the first range" };
         let mut text = format!(
             "{}: {} on {} nodes ({}), {}, {} replicas, seed {}\npartition: {} | {} for {}, {leader} {}; {}\n",
-            self.outcome,
+            self.outcome().label(),
             setup.target,
             setup.nodes,
             setup.hosts,
@@ -120,7 +120,7 @@ impl Comparison {
             );
         }
         for violation in &self.breaches {
-            text += &format!("broken: {violation}\n");
+            text += &format!("failed: {violation}\n");
         }
         for reason in &self.doubts {
             text += &format!("inconclusive: {reason}\n");

@@ -18,22 +18,23 @@ use quorate_jepsen::picture::escape;
 use super::results::Comparison;
 use super::table::time;
 use super::{answer, overview};
+use crate::results::Outcome;
 use style::STYLE;
 
 /// Renders a comparison's page, which also shows the comparisons in `others`.
 pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     let stores: Vec<&Comparison> = std::iter::once(comparison).chain(others).collect();
     let (setup, cut) = (&comparison.setup, &comparison.cut);
-    let worst = ["broken", "open"]
-        .into_iter()
-        .find(|name| stores.iter().any(|store| store.outcome == *name));
-    let outcome = worst.unwrap_or("held");
+    let has_outcome = |outcome: &Outcome| stores.iter().any(|store| store.outcome() == *outcome);
+    let worst = [Outcome::Broken, Outcome::Open].into_iter().find(has_outcome);
+    let worst = worst.unwrap_or(Outcome::Held);
+    let (class, outcome) = (worst.name(), worst.label());
     let target = summary::store_names(&stores);
     let seconds = time(cut.end_ms - cut.begin_ms);
     let mut page = head(&format!("{target} under a partition: {outcome}"), overview::STYLE);
     page += &format!(
         "<body><header><h1>{target} under a partition <b class=\"badge \
-         {outcome}\">{outcome}</b></h1><p class=\"lead\">The same load runs on both sides of a network \
+         {class}\">{outcome}</b></h1><p class=\"lead\">The same load runs on both sides of a network \
              partition, at each consistency level: {nodes} nodes, {ranges}, {replication} replicas, partitioned for \
              {seconds}. {rate:.0} calls per second in total, each with one attempt and a timeout of \
              {timeout}.</p></header>",
@@ -47,7 +48,7 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
         page += &summary::headline(store);
         let store_suffix =
             if others.is_empty() { String::new() } else { format!(" ({})", escape(&store.name())) };
-        for (label, texts) in [("Broken", &store.breaches), ("Inconclusive", &store.doubts)] {
+        for (label, texts) in [("Failed", &store.breaches), ("Inconclusive", &store.doubts)] {
             for text in texts {
                 // Writing to a string does not fail.
                 let _ =
