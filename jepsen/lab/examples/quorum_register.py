@@ -6,6 +6,7 @@ With `--no-read-repair`, a read does not write back what it returns, so a later 
 quorate jepsen run --node 'python3 quorum_register.py node' --client 'python3 quorum_register.py client'
 """
 
+import contextlib
 import os
 import queue
 import sys
@@ -32,10 +33,8 @@ def node():
         responses = queue.Queue()
 
         def send(peer):
-            try:
+            with contextlib.suppress(OSError, ValueError):
                 responses.put(request(peer, [key, version]))
-            except (OSError, ValueError):
-                pass
 
         own = merge([key, version])
         for peer in peers:
