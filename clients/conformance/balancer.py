@@ -7,9 +7,13 @@ import threading
 
 
 class Balancer:
-    """Sends new connections to the endpoints in turn, starting with the first."""
+    """Sends new connections to the endpoints in turn, starting with the first.
 
-    def __init__(self, endpoints, host="127.0.0.1", port=0):
+    carry: turns the chunks that one side of a connection sends into those that the other receives.
+    """
+
+    def __init__(self, endpoints, host="127.0.0.1", port=0, carry=iter):
+        self._carry = carry
         self._endpoints = endpoints
         self._listener = socket.create_server((host, port))
         self.address = f"{host}:{self._listener.getsockname()[1]}"
@@ -45,13 +49,13 @@ class Balancer:
                 self._sockets += pair
                 self.accepted += 1
                 for ends in (pair, pair[::-1]):
-                    threading.Thread(target=_copy, args=ends, daemon=True).start()
+                    threading.Thread(target=_copy, args=(*ends, self._carry), daemon=True).start()
 
 
-def _copy(source, sink):
+def _copy(source, sink, carry):
     with contextlib.suppress(OSError):
         sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while data := source.recv(1 << 16):
+        for data in carry(iter(lambda: source.recv(1 << 16), b"")):
             sink.sendall(data)
     with contextlib.suppress(OSError):
         sink.shutdown(socket.SHUT_RDWR)

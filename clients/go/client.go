@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-
 	pb "quorate/internal/proto"
 )
 

@@ -40,6 +40,7 @@ var noResponse = map[string]*failure{
 	"not_sent": {problem: "refused"},
 	"timeout":  {problem: "late", isSent: true, isTimeout: true},
 	"frozen":   {problem: "silent", isSent: true, isTimeout: true, isFrozen: true},
+	"overdue":  {problem: "overdue", isSent: true, isTimeout: true, isStalled: true},
 }
 
 var policyRequests = map[string]proto.Message{
@@ -192,6 +193,12 @@ func (p *policyRow) retries() error {
 	for _, step := range steps(p.columns[1] + ", end") {
 		if step[0] == "sleep" {
 			time.Sleep(p.millis(step[1]))
+			continue
+		}
+		if step[0] == "late" {
+			if err := put.failedLate(readFailure(reject(step[1], Effect(step[2])), true), len(step) > 3); err != nil {
+				return err
+			}
 			continue
 		}
 		index, timeout, err := put.begin()

@@ -11,7 +11,7 @@ from quorate import ClientError, Effect, InvalidError, LostError, ServerError, c
 from quorate._attempts import RetryState, SharedState
 from quorate._endpoints import Endpoints
 from quorate._errors import Fate
-from quorate._failures import TRANSIENT, Failure, frozen
+from quorate._failures import TRANSIENT, Failure, frozen, stalled
 from quorate._levels import level_text, parse_duration, parse_ladder
 from quorate._proto import kv_pb2 as kv
 from quorate._proto import topology_pb2 as topology
@@ -26,6 +26,7 @@ NO_RESPONSE = {
     "not_sent": Failure("refused", is_sent=False),
     "timeout": Failure("late", is_timeout=True),
     "frozen": frozen(is_sent=True),
+    "overdue": stalled(is_frozen=False),
 }
 REQUESTS = {
     "renew": kv.LeaseKeepAliveRequest(),
@@ -122,6 +123,9 @@ def retries(count, script, recorded):
     for step in [*steps(script), ["end"]]:
         if step[0] == "sleep":
             now += int(step[1]) / 1000
+            continue
+        if step[0] == "late":
+            put.failed_late(failure(*step[1:3]), is_sending=len(step) > 3)
             continue
         index, timeout = put.begin()
         time_ms = round((put.request.request_id.first_tried - CLUSTER_TIME_US) / 1000)

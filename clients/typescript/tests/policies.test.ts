@@ -16,6 +16,7 @@ import { RangesResponseSchema, StatusResponseSchema } from "../src/proto/topolog
 import { Identity } from "../src/request-ids.js";
 import { type Kept, RetryBudget, RetryGate } from "../src/retry-budget.js";
 import { type Destination, Router } from "../src/routing.js";
+import { OVERDUE } from "../src/stalled.js";
 
 const TABLE = new URL("../../../conformance/policies.txt", import.meta.url);
 const CLUSTER_TIME_US = 4e15;
@@ -24,6 +25,7 @@ const NO_RESPONSE: Record<string, Failure> = {
   not_sent: { problem: "refused", isSent: false, isTimeout: false },
   timeout: { problem: "late", isSent: true, isTimeout: true },
   frozen: FROZEN,
+  overdue: OVERDUE,
 };
 const REQUESTS: Record<string, Message> = {
   renew: create(Lease.method.renew.input),
@@ -121,6 +123,10 @@ const SECTIONS: Record<string, (...columns: string[]) => Iterable<unknown>> = {
     for (const step of steps(`${script}, end`)) {
       if (step[0] === "sleep") {
         now += Number(step[1]);
+        continue;
+      }
+      if (step[0] === "late") {
+        put.failedLate(failure(step.slice(1, 3)), step.length > 3);
         continue;
       }
       const { index, timeout } = put.begin();
