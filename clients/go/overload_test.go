@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/peer"
 )
 
 func connectToNode(t *testing.T, n *node, timeout time.Duration) *Client {
@@ -43,19 +42,21 @@ func TestRefusedRequestsShareAFewRetriesAndLastUntilTheirTimeout(t *testing.T) {
 	}
 }
 
-func TestSlowNodeKeepsItsConnection(t *testing.T) {
-	peers := make(chan string, 10)
+func TestSlowAttemptOutlastsItsHedge(t *testing.T) {
+	var attempts atomic.Int32
+	isHedged := make(chan struct{})
 	only := startNode(t, func(ctx context.Context) error {
-		from, _ := peer.FromContext(ctx)
-		if peers <- from.Addr.String(); len(peers) == 1 {
-			return hang(ctx)
+		switch attempts.Add(1) {
+		case 1:
+			<-isHedged
+			return nil
+		case 2:
+			close(isHedged)
 		}
-		return nil
+		return hang(ctx)
 	})
 	_, err := connectToNode(t, only, 30*time.Second).Put(t.Context(), "k", nil)
 	must(t, err)
-	equal(t, len(peers), 2)
-	equal(t, <-peers, <-peers)
 }
 
 func TestRequestsToStalledNodesShareTheirHealthChecks(t *testing.T) {

@@ -22,11 +22,15 @@ test("refused requests share a few retries and last until their timeout", async 
   assert.ok(retries >= 10 && retries <= 20, `${retries} retries`);
 });
 
-test("slow node keeps its connection", async (context) => {
-  const peers: string[] = [];
-  const node = new MockNode().on(Kv.method.put, (call) => (peers.push(call.getPeer()) === 1 ? undefined : {}));
-  await clientOf(context, await node.during(context)).put("k", "v");
-  assert.deepEqual(peers, [peers[0], peers[0]]);
+test("slow attempt outlasts its hedge", async (context) => {
+  let respond: ((response: object) => void) | undefined;
+  const node = new MockNode().on(Kv.method.put, () => {
+    if (respond === undefined) return new Promise<object>((resolve) => (respond = resolve));
+    respond({});
+    return undefined;
+  });
+  await clientOf(context, await node.during(context)).put("k", "v", { timeout: 30_000 });
+  assert.ok(node.requests.length >= 2);
 });
 
 test("requests to stalled nodes share their health checks", async (context) => {

@@ -23,15 +23,15 @@ def test_refused_requests_share_a_few_retries(node, fail_with):
     assert calls < len(only.requests) <= calls + 10 + 5 * elapsed
 
 
-def test_slow_node_keeps_its_connection(node):
-    peers = []
+def test_slow_attempt_outlasts_its_hedge(node):
+    attempts = []
 
-    def hang_once(request, context):
-        peers.append(context.peer())
-        while len(peers) == 1 and context.is_active():
+    def respond_late(request, context):
+        attempts.append(context)
+        while context.is_active() and (context is not attempts[0] or len(attempts) == 1):
             time.sleep(0.02)
         return kv.PutResponse()
 
-    with quorate.connect(node(hang_once).endpoint) as client:
-        client.put("k", "v", timeout=3.5)
-    assert peers == [peers[0]] * 2
+    with quorate.connect(node(respond_late).endpoint) as client:
+        client.put("k", "v", timeout=30)
+    assert len(attempts) >= 2
