@@ -1,6 +1,7 @@
 """A frozen endpoint, which accepts connections and never responds, does not use up a short timeout."""
 
 import socket
+import time
 
 import pytest
 
@@ -37,6 +38,17 @@ async def test_an_established_connection_to_a_frozen_endpoint_is_abandoned(clust
         with cluster.frozen(cluster.endpoints[0]):
             # Without a context, the retry would first wait until the abandoned attempt can erase nothing.
             await client.put(key, "after", level=level, context=context, timeout=TIMEOUT_SECONDS)
+
+
+async def test_an_open_watch_leaves_a_frozen_endpoint_although_its_reader_waits_only_briefly(cluster):
+    key = f"frozen/watched/{__name__}"
+    async with quorate.aio.connect(cluster.endpoints, timeout=30) as client, client.watch(key=key) as watch:
+        with cluster.frozen(cluster.endpoints[0]):
+            await client.put(key, "v")
+            # The stream's idle timeout is longer.
+            deadline = time.monotonic() + 15
+            while await watch.next(timeout=0.3) is None:
+                assert time.monotonic() < deadline
 
 
 async def test_an_increment_that_was_sent_to_a_frozen_endpoint_is_not_resent(cluster):

@@ -2,6 +2,7 @@
 """A frozen endpoint, which accepts connections and never responds, does not use up a short timeout."""
 
 import socket
+import time
 
 import pytest
 
@@ -38,6 +39,17 @@ def test_an_established_connection_to_a_frozen_endpoint_is_abandoned(cluster):
         with cluster.frozen(cluster.endpoints[0]):
             # Without a context, the retry would first wait until the abandoned attempt can erase nothing.
             client.put(key, "after", level=level, context=context, timeout=TIMEOUT_SECONDS)
+
+
+def test_an_open_watch_leaves_a_frozen_endpoint_although_its_reader_waits_only_briefly(cluster):
+    key = f"frozen/watched/{__name__}"
+    with quorate.connect(cluster.endpoints, timeout=30) as client, client.watch(key=key) as watch:
+        with cluster.frozen(cluster.endpoints[0]):
+            client.put(key, "v")
+            # The stream's idle timeout is longer.
+            deadline = time.monotonic() + 15
+            while watch.next(timeout=0.3) is None:
+                assert time.monotonic() < deadline
 
 
 def test_an_increment_that_was_sent_to_a_frozen_endpoint_is_not_resent(cluster):

@@ -101,7 +101,7 @@ async fn slow_attempts_complete_whatever_the_retry_budget_allows() {
         for result in join_all((0..REQUESTS).map(|_| client.put("k", "v"))).await {
             result.unwrap();
         }
-        assert_eq!(cluster.applied("k"), REQUESTS);
+        assert_eq!(cluster.applied("k") as usize, REQUESTS);
     }
 }
 

@@ -215,6 +215,21 @@ async fn a_watch_begins_although_the_first_endpoint_is_frozen() {
 }
 
 #[tokio::test]
+async fn an_open_watch_leaves_a_frozen_endpoint_although_its_reader_waits_only_briefly() {
+    let (client, _) = start(1, &[StreamEnd::Silent(0)]).await;
+    let mut endpoints = client.endpoints();
+    let relay = Relay::to(endpoints[0].parse().unwrap()).await;
+    endpoints[0] = relay.address.to_string();
+    let client = Client::connect(ClientOptions { endpoints, ..ClientOptions::default() });
+    let mut watch = client.unwrap().watch(options()).await.unwrap();
+    relay.freeze();
+    // These waits are shorter than the idle timeout.
+    let read = async { while tokio::time::timeout(PROGRESS, watch.next()).await.is_err() {} };
+    tokio::time::timeout(TIMEOUT, read).await.unwrap();
+    assert_eq!(watch.positions()[0].revision, Revision(1));
+}
+
+#[tokio::test]
 async fn a_watch_behind_a_balancer_resumes_on_a_new_connection() {
     let (client, _) = start(2, &[StreamEnd::Refused(1, "NO_MAJORITY")]).await;
     let balancer = Balancer::over(&[client.endpoints()[0].parse().unwrap()]).await;
