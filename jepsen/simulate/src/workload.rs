@@ -26,12 +26,13 @@ use self::harness::SimulatedHarness;
 pub use self::kinds::Workload;
 pub(crate) use self::observer::first_page_request;
 use crate::client_faults::ClockError;
-use crate::history::{Recorder, Violation};
+use crate::history::Recorder;
 use crate::milestones::Milestone;
 use crate::model::{Generator, Model};
 use crate::request::{Failure, Level};
 use crate::run::FINAL_CLIENTS;
 use crate::situations::Situation;
+use crate::violation::Violation;
 use crate::world::SharedWorld;
 
 /// Timeout of a final read.
