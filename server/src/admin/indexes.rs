@@ -73,6 +73,7 @@ impl Admin<'_> {
         request: v1::DropIndexRequest,
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError> {
+        self.router().catalog_with(&request.keyspace, deadline).await?;
         let catalog = self.freshest_catalog(deadline).await;
         let id = index(&catalog, &request.keyspace, &request.name)?.engine_index.id;
         let changed =
@@ -93,6 +94,7 @@ impl Admin<'_> {
         request: v1::ListIndexesRequest,
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError> {
+        self.router().catalog_with(&request.keyspace, deadline).await?;
         let catalog = self.freshest_catalog(deadline).await;
         let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
         let reports = if all.iter().any(IndexView::is_unfinished) {

@@ -31,6 +31,7 @@ impl Admin<'_> {
         request: &v1::MergeRangeRequest,
         deadline: Instant,
     ) -> Result<v1::MergeRangeResponse, GatewayError> {
+        self.router().catalog_with(&request.keyspace, deadline).await?;
         let catalog = self.freshest_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         check_open(keyspace)?;

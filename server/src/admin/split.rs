@@ -25,6 +25,7 @@ impl Admin<'_> {
         request: &v1::SplitRangeRequest,
         deadline: Instant,
     ) -> Result<v1::SplitRangeResponse, GatewayError> {
+        self.router().catalog_with(&request.keyspace, deadline).await?;
         let catalog = self.freshest_catalog(deadline).await;
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
