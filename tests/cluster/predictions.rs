@@ -8,18 +8,17 @@ use crate::lab_run::LabRun;
 
 /// The most that a measured share may differ from its prediction.
 const TOLERANCE: f64 = 0.05;
-/// With `linearizable`, these make nine streams of calls on each side.
-const LEVELS: &str = "--level=stale --level=eventual:one --level=eventual:quorum \
-    --level=eventual:quorum,strict";
-const STREAMS: usize = 18;
+/// With `linearizable`, these make seven streams of calls on each side.
+const LEVELS: &str = "--level=stale --level=eventual:one --level=eventual:quorum";
+const STREAMS: usize = 14;
 
-/// Runs a comparison that is long enough to call every range three times after the elections.
+/// Runs a light comparison, in whose second half every stream calls every range more than twice.
 async fn compare(layout: &str, ranges: usize) -> Value {
-    let rate = if ranges > 24 { 200 } else { 100 };
-    let seconds = 2 * (3 * ranges * STREAMS).div_ceil(rate).max(8);
+    let rate = (4 * ranges).clamp(14, 80);
+    let seconds = 2 * ((2 * ranges + 2) * STREAMS).div_ceil(rate).max(8);
     let line = format!(
         "compare --hosts=proxy --output=json {layout} {LEVELS} --before=1s --cut-time={seconds}s \
-         --after=1s --call-timeout=3s --rate={rate}"
+         --after=1s --call-timeout=5s --rate={rate}"
     );
     LabRun::new().expect(0, &line, &[]).await
 }

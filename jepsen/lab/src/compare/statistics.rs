@@ -149,6 +149,12 @@ impl Run<'_> {
                 by_range.entry(sample.key.range(weights.len())).or_default().push(sample);
             }
         }
+        // A call that the heal overtook may just have been slow, so it counts only if its range has no other.
+        for calls in by_range.values_mut() {
+            if calls.iter().any(|call| call.end <= self.partition.end) {
+                calls.retain(|call| call.end <= self.partition.end);
+            }
+        }
         let total: f64 = by_range.keys().map(|range| weights[*range]).sum();
         let share = |counts: fn(&Sample) -> bool| {
             let parts = by_range.iter().map(|(range, calls)| {
@@ -397,6 +403,17 @@ mod tests {
         assert_eq!(part.phases.each_ref().map(Phase::served), [None, Some(0.0), Some(1.0)]);
         assert_eq!(part.first_after_cut_ms, None);
         assert_eq!(part.course.silent, [0, 0, 1, 0, 0, 0]);
+    }
+
+    #[test]
+    fn settled_share_omits_the_first_half_and_calls_that_the_heal_overtook() {
+        let read = |at, took, outcome| call(0, Side::Minority, at, took, outcome);
+        let settled = |calls: &[Sample]| rows(calls, &[]).0[0].sides[1].settled;
+        let (early, late) = (read(1_100, 10, CallOutcome::Refused), read(1_900, 200, DONE));
+        let fallback = Sample { has_fallback: true, ..read(1_700, 10, DONE) };
+        let calls = [early, read(1_600, 10, DONE), fallback, late.clone()];
+        assert_eq!(settled(&calls), Some(Shares { served: 1.0, guaranteed: 0.5 }));
+        assert_eq!(settled(&[late]), Some(Shares { served: 0.0, guaranteed: 0.0 }));
     }
 
     #[test]
