@@ -7,7 +7,7 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_types::causal::Context as CausalContext;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Reason, RequestHandle, boxed_future, probe};
+use quorate_types::{Effect, Reason, RequestHandle, boxed_future, probe};
 
 use crate::operations::Operations;
 use crate::request::context::Context;
@@ -21,6 +21,11 @@ use crate::timers::CATCH_UP_TIMEOUT;
 
 /// How often a read chooses a new snapshot because its last one has left the history.
 const SNAPSHOT_RETRIES_MAX: usize = 3;
+
+/// Whether a replica that is about to open may explain an error.
+fn lacks_replica(error: &GatewayError) -> bool {
+    error.reason() == Some(Reason::HoldersMissing) && error.effect() == Effect::None
+}
 
 impl Operations {
     /// Serves a request once this node knows the ranges that issued its session token and its context.
@@ -101,7 +106,7 @@ impl Operations {
         }
         let mut retries_left = SNAPSHOT_RETRIES_MAX;
         loop {
-            let epoch = self.node.catalog().epoch();
+            let (epoch, opened) = (self.node.catalog().epoch(), self.node.opened_epoch());
             let result = match self.execute(request, context).await {
                 Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
                     probe!("split: request retried in the successors");
@@ -115,6 +120,9 @@ impl Operations {
                 }
                 // The request was checked against a keyspace that has been dropped. It must not run in a new one.
                 Ok(_) | Err(GatewayError::KeyspaceNotFound { .. }) => return result,
+                Err(error) if opened < self.node.catalog().epoch() && lacks_replica(&error) => {
+                    self.router.retry_if_opened(error, opened, &context).await?
+                }
                 Err(error) => self.router.retry_if_stale(error, epoch, &context).await?,
             }
         }

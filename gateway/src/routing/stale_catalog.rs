@@ -52,6 +52,27 @@ impl Router {
         }
     }
 
+    /// Decides whether a request runs again that has failed while only the replicas of the catalog `opened` were open,
+    /// as just after a keyspace was created: `Ok` once this node has opened those of a newer one.
+    ///
+    /// # Errors
+    ///
+    /// `refusal`, if it has not done so in time.
+    #[boxed_future]
+    pub(crate) async fn retry_if_opened(
+        &self,
+        refusal: GatewayError,
+        opened: u64,
+        context: &Context,
+    ) -> Result<(), GatewayError> {
+        self.node.await_catalog(opened + 1, None, context.deadline).await;
+        if self.node.opened_epoch() > opened && !context.is_expired() {
+            Ok(())
+        } else {
+            Err(refusal)
+        }
+    }
+
     /// Returns a catalog that has the keyspace `name`.
     ///
     /// # Errors

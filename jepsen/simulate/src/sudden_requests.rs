@@ -47,7 +47,9 @@ impl World {
                 ("eventual", ALL),
             ],
         );
-        let options = Some(v1::KeyspaceOptions { mode: mode.to_owned(), ..Default::default() });
+        let replication = self.plan.lowest_replication(NEW_KEYSPACE) as u32;
+        let options =
+            Some(v1::KeyspaceOptions { mode: mode.to_owned(), replication, ..Default::default() });
         let name = NEW_KEYSPACE.to_owned();
         self.request_keyspace(v1::CreateKeyspaceRequest { name, options, ..Default::default() })
             .await?;

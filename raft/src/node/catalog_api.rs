@@ -47,6 +47,11 @@ impl RaftNode {
         let _ = tokio::time::timeout_at(deadline, self.inner.await_catalog(epoch, source)).await;
     }
 
+    /// The epoch of the newest catalog whose replicas this node has opened.
+    pub fn opened_epoch(&self) -> u64 {
+        self.inner.reconciled.borrow().epoch()
+    }
+
     /// Waits until all reachable nodes have at least this catalog epoch, or until the deadline.
     pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
         self.inner.peers.await_catalog_everywhere(epoch, deadline).await;

@@ -18,3 +18,17 @@ fn await_of_an_eventual_write_hastens_its_absorption() {
         }
     });
 }
+
+/// A primary that had the catalog, but had not opened its replica yet, refused the first writes.
+#[test]
+fn new_keyspace_serves_while_a_primary_opens_its_replica() {
+    script(plan(3, Workload::Mixed), async |world| {
+        world.disk(1).set_sync_latency(Duration::from_millis(50));
+        let request = v1::CreateKeyspaceRequest { name: "new".to_owned(), ..Default::default() };
+        world.request_keyspace(request).await.unwrap();
+        let raft = world.process(1).unwrap().raft;
+        world.until("the node has the catalog", || raft.catalog().keyspace("new").is_some()).await;
+        assert!(raft.opened_epoch() < raft.catalog().epoch());
+        world.serve(1, TIMEOUT, Request::Put(put_request("new", 0, 1, STRICT_ONE))).await.unwrap();
+    });
+}
