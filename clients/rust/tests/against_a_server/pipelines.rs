@@ -11,6 +11,7 @@ use quorate_types::{Effect, Reason};
 use tokio::sync::Notify;
 
 use crate::cluster::{Cluster, Fault};
+use crate::leases::wait_until;
 
 fn put(key: &str) -> Request {
     Request::Put(v1::PutRequest {
@@ -121,15 +122,23 @@ async fn raw_requests_get_keyspace_and_request_id() {
 #[tokio::test]
 async fn in_flight_requests_are_bounded() {
     let cluster = Cluster::start(1);
-    let pipeline = cluster.client().pipeline();
-    let requests = 2 * PIPELINE_IN_FLIGHT_MAX;
-    cluster.faults(vec![Fault::Delay(Duration::from_millis(20)); requests]);
-    let gets = (0..requests).map(|index| pipeline.get(format!("k{index}")));
-    for response in join_all(gets).await {
-        response.unwrap();
+    let timeout = Duration::from_secs(600);
+    let client =
+        cluster.client_with(|options| (options.timeout, options.retries) = (timeout, false));
+    let pipeline = client.pipeline();
+    // The first responses open the window, and the other requests then fill it.
+    cluster.faults(vec![Fault::None; 2 * PIPELINE_IN_FLIGHT_MAX]);
+    cluster.faults(vec![Fault::HangAfter; 2 * PIPELINE_IN_FLIGHT_MAX]);
+    let gets = (0..4 * PIPELINE_IN_FLIGHT_MAX).map(|index| pipeline.get(format!("k{index}")));
+    let filled = async {
+        wait_until("the window is full", || cluster.in_flight_peak() >= PIPELINE_IN_FLIGHT_MAX)
+            .await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    tokio::select! {
+        _ = join_all(gets) => panic!("half of the requests get no response"),
+        () = filled => assert_eq!(cluster.in_flight_peak(), PIPELINE_IN_FLIGHT_MAX),
     }
-    assert!(cluster.in_flight_peak() <= PIPELINE_IN_FLIGHT_MAX);
-    assert!(cluster.in_flight_peak() > PIPELINE_IN_FLIGHT_MAX / 4, "many were in flight");
 }
 
 #[tokio::test]
