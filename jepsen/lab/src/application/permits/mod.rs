@@ -8,6 +8,9 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
+use std::sync::{LazyLock, Mutex};
+
 use quorate_availability::{Layout, LayoutNode, LayoutRange};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Level, Mode, NodeId, Operation};
@@ -27,7 +30,7 @@ pub(super) struct Demand {
 }
 
 /// One side of a partition, as a key sees it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Side {
     pub(super) primaries: usize,
     /// The other nodes.
@@ -70,6 +73,23 @@ impl Side {
 
     /// Whether it serves a request in the first moments of a partition.
     pub(super) fn serves(self, demand: &Demand) -> bool {
+        // Each request asks about every side, and there are few distinct levels.
+        type Predictions = HashMap<(Side, bool, Level), bool>;
+        static PREDICTIONS: LazyLock<Mutex<Predictions>> = LazyLock::new(Mutex::default);
+        let mut predictions = PREDICTIONS.lock().expect("lock is not poisoned");
+        demand.levels.iter().any(|level| {
+            let level = match *level {
+                // The prediction is for a lasting outage, in which every bound has passed.
+                Level::Bounded(age) if age > CLOCK_OFFSET_MAX => Level::Stale,
+                Level::Bounded(_) => Level::Linearizable,
+                level => level,
+            };
+            let prediction = predictions.entry((self, demand.is_write, level));
+            *prediction.or_insert_with(|| self.predict(demand.is_write, level))
+        })
+    }
+
+    fn predict(self, is_write: bool, level: Level) -> bool {
         let ids = |count: usize| (1..=count as u64).map(NodeId);
         let node = |id| LayoutNode { id, zone: String::new(), region: String::new(), is_up: true };
         let layout = Layout {
@@ -78,17 +98,9 @@ impl Side {
             ranges: vec![LayoutRange { primaries: ids(PRIMARIES).collect(), weight: 1.0 }],
         };
         let nodes = Vec::from_iter(ids(layout.nodes.len()).skip(PRIMARIES - self.primaries));
-        let operation = if demand.is_write { Operation::Write } else { Operation::Read };
-        demand.levels.iter().any(|level| {
-            let level = match *level {
-                // The prediction is for a lasting outage, in which every bound has passed.
-                Level::Bounded(age) if age > CLOCK_OFFSET_MAX => Level::Stale,
-                Level::Bounded(_) => Level::Linearizable,
-                level => level,
-            };
-            // A node rejects a level that the operation does not have, wherever it is.
-            layout.share(&nodes, operation, &level.into()).is_none_or(|share| share.served > 0.0)
-        })
+        let operation = if is_write { Operation::Write } else { Operation::Read };
+        // A node rejects a level that the operation does not have, wherever it is.
+        layout.share(&nodes, operation, &level.into()).is_none_or(|share| share.served > 0.0)
     }
 }
 
