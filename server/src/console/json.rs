@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 /// Maximum number of bytes shown of a value in a list.
 pub(super) const PREVIEW_BYTES: usize = 160;
 /// Maximum number of bytes shown of the selected key's value.
-pub(super) const VALUE_DISPLAY_MAX_BYTES: usize = 256 << 10;
+pub(super) const VALUE_DISPLAY_MAX_BYTES: usize = 64 << 10;
 
 /// Formats the values of one response, and keeps the one that the request wants to download.
 #[derive(Clone, Debug)]

@@ -2,19 +2,25 @@
 //! browser sends back unchanged. The empty cursor is the first page.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message;
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request as Asked;
 use quorate_types::config_keys::{escape, unescape};
 use quorate_types::prefix_end;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::request::ConsoleRequest;
 
 /// The number of keys on a page.
 const KEYS_MAX: u32 = 100;
+/// A page with rows is not filled further once it has this size, or once less than this time is left.
+const FILL_MAX_BYTES: usize = 2 << 20;
+const FILL_MARGIN: Duration = Duration::from_secs(1);
 /// Precedes the first key of a page in a cursor.
 const FROM: &str = "from:";
 /// Precedes the key that follows a page in a cursor.
@@ -89,13 +95,22 @@ pub(super) async fn scan_page(
         consistency: Some(request.consistency(false)?),
         ..v1::ScanRequest::default()
     };
-    let mut page = loop {
-        let page: v1::ScanResponse = request.serve(Asked::Scan(scan.clone())).await?;
-        if page.next_page_token.is_empty() || page.entries.len() + page.prefixes.len() > 0 {
-            break page;
+    let mut page: v1::ScanResponse = request.serve(Asked::Scan(scan.clone())).await?;
+    // A busy node ends a scan's page early.
+    while !page.next_page_token.is_empty() {
+        let rows = (page.entries.len() + page.prefixes.len()) as u32;
+        let is_late = Instant::now() + FILL_MARGIN > request.context.deadline;
+        if rows >= KEYS_MAX || rows > 0 && (is_late || page.encoded_len() > FILL_MAX_BYTES) {
+            break;
         }
-        scan.page_token = page.next_page_token;
-    };
+        (scan.limit, scan.page_token) = (KEYS_MAX - rows, page.next_page_token.clone());
+        let more: v1::ScanResponse = request.serve(Asked::Scan(scan.clone())).await?;
+        page.entries.extend(more.entries);
+        page.prefixes.extend(more.prefixes);
+        page.next_page_token = more.next_page_token;
+        // The receipt is that of the weakest read.
+        page.receipt = page.receipt.into_iter().chain(more.receipt).max_by_key(|it| it.rung);
+    }
     page.entries.sort_by(|one, other| one.key.cmp(&other.key));
     page.prefixes.sort();
     let has_more = !page.next_page_token.is_empty();

@@ -15,7 +15,7 @@ pub const TTL: Duration = Duration::from_secs(3600);
 pub const SECRET_PREFIX: &str = "secret/";
 /// The prefix of all other keys.
 pub const OPEN_PREFIX: &str = "open/";
-/// Above the 256 KiB that the console shows.
+/// Above the 64 KiB that the console shows.
 const LARGE_BYTES: usize = 270_000;
 
 cases! {

@@ -131,9 +131,10 @@ export function stepCells(step, link) {
 /** @param {View} view @param {Target} target @param {Setting} setting @param {string} source */
 function settingHistory(view, { keyspace }, { prefix, name, versions, page }, source) {
   const link = href("config", keyspace, prefix || ALL_KEYS);
-  const rows = versions.map(({ step, value }) => el("tr", {},
-    step ? stepCells(step, `${link}/${step.number}`) : el("td", { colspan: 4, class: "quiet" }, "Written outside a step"),
-    el("td", {}, value ? valueLine({ value, source, name }) : el("em", {}, "removed"))));
+  const rows = versions.map(({ step, value }) => {
+    const [number, ...rest] = step ? stepCells(step, `${link}/${step.number}`) : [el("th", { scope: "row" }, "–"), el("td", { colspan: 3, class: "quiet" }, "Written outside a step")];
+    return el("tr", {}, number, el("td", {}, value ? valueLine({ value, source, name }) : el("em", {}, "removed")), rest);
+  });
   return section(`History of ${prefix}${name}`, note("A setting of ", el("a", { href: link }, prefix || "all keys"), "."),
-    paged(view, "steps", page, rows.length, table("History", ["Step", "Time", "Author", "Message", "Value"], rows)));
+    paged(view, "steps", page, rows.length, table("History", ["Step", "Value", "Time", "Author", "Message"], rows)));
 }

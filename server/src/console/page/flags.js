@@ -64,7 +64,7 @@ function summary({ flag, problem, masked }) {
   const rules = flag.rules ?? [];
   return [
     flag.description && el("p", { class: "quiet" }, flag.description),
-    el("dl", {}, rules.map((one) => rule(flag, one)), el("dt", {}, rules.length > 0 ? "Otherwise" : "Everyone"), el("dd", {}, variant(flag, flag.default))),
+    el("dl", {}, rules.map((one) => rule(flag, one)), el("dt", {}, rules.length > 0 ? "Default" : "Everyone"), el("dd", {}, variant(flag, flag.default))),
   ];
 }
 
@@ -74,25 +74,27 @@ function variant(flag, name) {
 }
 
 /** @param {Flag} flag @param {Rule} rule */
-function rule(flag, { name, if: conditions = [], serve, split = {} }) {
+function rule(flag, { if: conditions = [], serve, split = {}, by = "targeting key" }) {
   const words = conditions.map(({ attribute, test, values }) => `${attribute} ${test.replace("_", " ")} ${values.join(", ")}`);
   const whole = Object.values(split).reduce((sum, weight) => sum + weight, 0);
   const shares = Object.entries(split).map(([chosen, weight], at) => [at > 0 && ", ", variant(flag, chosen), ` for ${Number((100 * weight / whole).toPrecision(6))} %`]);
-  return [el("dt", {}, words.join(" and ") || name || "Everyone"), el("dd", {}, serve === undefined ? shares : variant(flag, serve))];
+  return [el("dt", {}, [words.join(" and ") || "Everyone", serve === undefined && `, by ${by}`]), el("dd", {}, serve === undefined ? shares : variant(flag, serve))];
 }
 
 /** `#/flag/KEYSPACE/KEY`. @param {View} view */
 export async function flagHistory(view) {
   const [keyspace, key] = [view.word(0), view.segment(1)];
   const found = await view.fetchOrError("flag", { keyspace, key, steps: view.option("steps") });
-  const rows = "error" in found ? [] : found.versions.map(({ number, step, time: written, author, definition, value }) => el("tr", {},
-    step ? stepCells(step) : [el("th", { scope: "row" }, number ?? "–"), el("td", {}, time(written)), el("td", {}, author), el("td", { class: "quiet" }, "Written outside a step")],
-    el("td", { class: "flag" }, !definition || !value ? el("em", {}, "deleted") : [state(definition), summary(definition),
-      el("details", {}, el("summary", {}, "Stored value"), valueLine({ value, source: found.source, name: text(key) }))])));
+  const rows = "error" in found ? [] : found.versions.map(({ number, step, time: written, author, definition, value }) => {
+    const [first, ...rest] = step ? stepCells(step)
+      : [el("th", { scope: "row" }, number ?? "–"), el("td", {}, time(written)), el("td", {}, author), el("td", { class: "quiet" }, "Written outside a step")];
+    return el("tr", {}, first, el("td", { class: "flag" }, !definition || !value ? el("em", {}, "deleted") : [state(definition), summary(definition),
+      el("details", {}, el("summary", {}, "Stored value"), valueLine({ value, source: found.source, name: text(key) }))]), rest);
+  });
   view.show(text(key),
     el("nav", { class: "crumbs", "aria-label": "Flags" }, el("a", { href: href("flags", keyspace, text(key).replace(/[^/]*$/, "")) }, `Flags of ${keyspace}`)),
     el("h1", {}, `History of ${text(key)}`),
     "error" in found ? warning(found.error) : paged(view, "steps", found.page, rows.length,
-      rows.length > 0 ? table("History", ["Step", "Time", "Author", "Message", "Definition"], rows) : note("This flag has no history.")));
+      rows.length > 0 ? table("History", ["Step", "Definition", "Time", "Author", "Message"], rows) : note("This flag has no history.")));
   return 5000;
 }

@@ -3,7 +3,7 @@
 
 import { byId, el, update, warning } from "./dom.js";
 import { span } from "./format.js";
-import { RequestError, TIMEOUT_MS, dataPath, messageOf, sendForJson } from "./requests.js";
+import { NOT_RESPONDING, RequestError, TIMEOUT_MS, dataPath, messageOf, sendForJson } from "./requests.js";
 import { accessCard, isAccessError, showSession } from "./session.js";
 import { View, parseAddress } from "./view.js";
 
@@ -37,7 +37,7 @@ function isOverdue() {
 function markAge() {
   const isOld = loadedAt !== undefined && (failure !== "" || isOverdue());
   const age = span((Date.now() - (loadedAt ?? 0)) / 1000);
-  update(byId("lost"), isOld && `${failure || "Waiting for the node."} This page shows data from ${age} ago.`);
+  update(byId("lost"), isOld && `${failure || NOT_RESPONDING} This page shows data from ${age} ago.`);
   byId("lost").hidden = !isOld;
   byId("main").classList.toggle("old", isOld);
 }

@@ -6,10 +6,12 @@ import { address } from "./format.js";
 /** @typedef {{ method?: string, body?: string, signal?: AbortSignal, timeoutMs?: number }} Options */
 
 const TOKEN = "quorate-access-token";
-/** The default timeout, in milliseconds. The node gives up on other nodes sooner. */
+/** The default timeout, in milliseconds, for requests that a node serves alone. */
 export const TIMEOUT_MS = 5000;
-/** The timeout of changes, downloads, and requests that read a whole configuration, in milliseconds. */
+/** The timeout of changes and of a page's data, which may be large, in milliseconds. */
 export const LONG_TIMEOUT_MS = 30000;
+
+export const NOT_RESPONDING = "The node is not responding.";
 
 /** A failed request. */
 export class RequestError extends Error {
@@ -59,7 +61,7 @@ export async function send(path, { method, body, signal, timeoutMs = TIMEOUT_MS 
     response = await fetch(path, { method, body, headers, signal: AbortSignal.any(signals) });
     received = new Uint8Array(await response.arrayBuffer());
   } catch {
-    throw new RequestError(0, "The node is not responding", true);
+    throw new RequestError(0, NOT_RESPONDING, true);
   }
   if (response.ok) return received;
   // Only the console's own endpoints state an effect. Anything else may fail after passing the request on.

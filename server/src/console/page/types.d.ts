@@ -52,7 +52,7 @@ export type Instance = { name: string; host: string; layers: string[]; version: 
 
 /** The values of variants and conditions are their JSON text, as it was written. */
 export type Flag = { variants: Record<string, string>; default: string; rules?: Rule[]; description?: string };
-export type Rule = { name?: string; if?: { attribute: string; test: string; values: string[] }[]; serve?: string; split?: Record<string, number> };
+export type Rule = { by?: string; if?: { attribute: string; test: string; values: string[] }[]; serve?: string; split?: Record<string, number> };
 export type Definition = { enabled?: boolean; flag?: Flag | null; problem?: string; masked?: true };
 export type ListedFlag = Definition & { key: Stored; name: Stored; revision: number; siblings: number; may_write: boolean };
 

@@ -1,12 +1,9 @@
 // What a page gets from the loader for one refresh: its address, its requests, and its place on the screen.
 
 import { fromAddress, text } from "./format.js";
-import { LONG_TIMEOUT_MS, RequestError, TIMEOUT_MS, dataPath, sendForJson } from "./requests.js";
+import { LONG_TIMEOUT_MS, RequestError, dataPath, sendForJson } from "./requests.js";
 
 /** @import { Child, Endpoints, Loaded, Parameters, Session } from "./types.js" */
-
-/** The endpoints that may read a whole configuration. */
-const SLOW_ENDPOINTS = ["prefixes", "status", "steps", "compare", "flag"];
 
 /** Splits `#/PAGE/SEGMENT/…?QUERY`. @param {string} hash */
 export function parseAddress(hash) {
@@ -72,9 +69,8 @@ export class View {
    */
   async fetch(endpoint, parameters) {
     const source = dataPath(endpoint, parameters);
-    const timeoutMs = SLOW_ENDPOINTS.includes(endpoint) ? LONG_TIMEOUT_MS : TIMEOUT_MS;
     /** @type {Endpoints[E]} */
-    const response = await sendForJson(source, { signal: this.signal, timeoutMs });
+    const response = await sendForJson(source, { signal: this.signal, timeoutMs: LONG_TIMEOUT_MS });
     return { ...response, source };
   }
 
