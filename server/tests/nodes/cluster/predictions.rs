@@ -113,6 +113,11 @@ async fn check(seed: u64, case: &Case) {
     };
     tokio::time::sleep(SETTLE_TIME).await;
     let mut sides = layout.predict(&outage);
+    // The first request for an idle range may still go to its former leader.
+    for side in &sides {
+        let nodes = Vec::from_iter(side.nodes.iter().copied().map(node_index));
+        measure(&cluster, case, &nodes, &Level::Linearizable.into(), true).await;
+    }
     sides.extend(layout.predict_levels(&outage, &MORE_LEVELS.map(|it| it.parse().unwrap())));
     let mut checks = Vec::new();
     for side in &sides {
