@@ -73,8 +73,10 @@ async fn renew_while_the_leader_waits(world: SharedWorld) {
     tokio::spawn(async move { pause_apply(&paused, PAUSE / 3).await });
     tokio::time::sleep(Duration::from_millis(10)).await;
     // The lease does not exist, which only an applied entry can report.
-    assert_eq!(leader.keep_alive(vec![LeaseId(1)], deadline_in(PAUSE)).await, Ok(vec![0]));
-    world.count_completed();
+    for _ in 0..20 {
+        assert_eq!(leader.keep_alive(vec![LeaseId(1)], deadline_in(PAUSE)).await, Ok(vec![0]));
+        world.count_completed();
+    }
 }
 
 #[test]
