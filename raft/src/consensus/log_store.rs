@@ -111,7 +111,7 @@ fn decode(entries: Vec<LogEntry>) -> Result<Vec<Entry>, io::Error> {
 }
 
 /// A callback that hands the result of a sync to an awaiting task.
-fn sync_callback() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
+pub(crate) fn sync_callback() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
     let (sender, receiver) = oneshot::channel();
     let done: Done = Box::new(move |result| {
         // The receiver is gone if the group is stopping.
@@ -120,7 +120,7 @@ fn sync_callback() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
     (done, receiver)
 }
 
-async fn await_sync(
+pub(crate) async fn await_sync(
     receiver: oneshot::Receiver<Result<(), Arc<LogError>>>,
 ) -> Result<(), io::Error> {
     match receiver.await {

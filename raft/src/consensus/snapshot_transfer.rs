@@ -122,8 +122,8 @@ impl OutgoingTransfer<'_> {
                 }
                 // Starting over costs nothing before the first response. The chunk is still resent, so that
                 // the next attempt begins when the receiver is back.
-                if number == 0 || silence >= SHORT_OF_SPACE_SILENCE_MAX && self.is_short_of_space()
-                {
+                let is_short = self.network.is_short_of_space.load(Ordering::Relaxed);
+                if number == 0 || is_short && silence >= SHORT_OF_SPACE_SILENCE_MAX {
                     self.export.release();
                 }
                 Ok(None)
@@ -134,10 +134,6 @@ impl OutgoingTransfer<'_> {
                 | CallError::ResponseTooLarge { .. }),
             ) => Err(unreachable(&error)),
         }
-    }
-
-    fn is_short_of_space(&self) -> bool {
-        self.network.is_short_of_space.load(Ordering::Relaxed)
     }
 
     fn chunk(&self, number: u64) -> Result<wire::SnapshotChunk, SnapshotError> {

@@ -38,7 +38,7 @@ impl Group {
             Some(leader) => {
                 let body = Body::CloseAt(wire::CloseAt { revision: revision.0 });
                 let remaining = deadline.saturating_duration_since(Instant::now());
-                let group = (&self.raft, &*self.calls, self.range);
+                let group = (&self.raft, &*self.network.calls, self.range);
                 leader_calls::call_leader(group, leader, body, remaining).await?;
             }
             None => return Err(ReadError::NotLeader { hint: None }),
@@ -111,14 +111,8 @@ impl Group {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader { hint }) => Err(ReadError::NotLeader { hint }),
             Err(ProposeError::NoMajority) => Err(ReadError::NoMajority),
-            Err(
-                ProposeError::Unknown
-                | ProposeError::TooLarge { .. }
-                | ProposeError::Reserved
-                | ProposeError::DiskFull(_)
-                | ProposeError::Overloaded { .. },
-            ) => Err(ReadError::TimedOut),
             Err(ProposeError::Stopped) => Err(ReadError::Stopped),
+            Err(_) => Err(ReadError::TimedOut),
         }
     }
 }

@@ -63,14 +63,7 @@ impl Group {
         let vote = counts.vote?;
         let applied = self.wait_applied_until(|at| at.index >= counts.index, self.step_deadline());
         applied.await.ok()?;
-        let factory = NetworkFactory {
-            is_short_of_space: self.backlog.space.is_short_of_space.clone(),
-            range: self.range,
-            calls: self.calls.clone(),
-            distances: self.distances.clone(),
-            sync_times: self.sync_times.clone(),
-            replication: Arc::default(),
-        };
+        let factory = NetworkFactory { replication: Arc::default(), ..self.network.clone() };
         let network = factory.network(counts.to);
         for _ in 0..SEND_ATTEMPTS_MAX {
             let snapshot = self.raft.get_snapshot().await.ok()??;

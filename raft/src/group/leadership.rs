@@ -131,7 +131,7 @@ impl Group {
         acknowledged.is_some_and(|at| at.into_inner().0.elapsed() < self.election_timeout())
     }
 
-    fn election_timeout(&self) -> Duration {
+    pub(crate) fn election_timeout(&self) -> Duration {
         let configured = Duration::from_millis(self.raft.config().election_timeout_max);
         self.pace.stretched(configured)
     }
@@ -156,7 +156,7 @@ impl Group {
     /// Keeps this replica from campaigning while `target`, the successor to the leader of `term`, waits for its disk.
     pub(crate) fn yield_to_transfer(&self, term: u64, target: u64) {
         if target != self.id {
-            let margin = self.sync_times.margin(node_of(target));
+            let margin = self.network.sync_times.margin(node_of(target));
             self.replication.tiebreak.yield_to_rival(term + 1, margin);
         }
     }
@@ -175,7 +175,8 @@ impl Group {
         }
         let mut transfer = self.leadership.transfer.lock();
         let Some(started) = *transfer else { return };
-        let margin = self.pace.rpc_margin() + self.sync_times.margin(node_of(started.target));
+        let margin =
+            self.pace.rpc_margin() + self.network.sync_times.margin(node_of(started.target));
         if self.leader_term() != Some(started.term) {
             *transfer = None;
         } else if started.started.elapsed() >= self.election_timeout() + margin {

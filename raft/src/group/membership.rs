@@ -29,7 +29,8 @@ impl Group {
         let group = self.clone();
         tokio::spawn(async move {
             let range = group.range;
-            while let Some(desired) = group.desired_voters() {
+            let desired_voters = || group.new_voters.lock().clone();
+            while let Some(desired) = desired_voters() {
                 tracing::info!(%range, ?desired, "changing voters");
                 match group.change_voters(&desired).await {
                     Ok(()) => tracing::info!(%range, ?desired, "changed voters"),
@@ -74,10 +75,6 @@ impl Group {
         self.new_voters.lock().is_some()
     }
 
-    fn desired_voters(&self) -> Option<BTreeSet<u64>> {
-        self.new_voters.lock().clone()
-    }
-
     /// Returns the voters, and whether the group is in joint consensus. If it is, the voters are the new set.
     pub(crate) fn next_voters(&self) -> (BTreeSet<u64>, bool) {
         let metrics = self.metrics();
@@ -112,8 +109,8 @@ impl Group {
     async fn await_own_entry(&self) -> Result<Precondition<Consensus>, String> {
         self.until(|| !self.is_leader() || self.has_own_entry()).await;
         let now = self.metrics();
-        let applied = now.last_applied.as_ref();
-        match applied.filter(|id| log_id_term(id) == now.current_term && self.is_leader()) {
+        match now.last_applied.filter(|id| log_id_term(id) == now.current_term && self.is_leader())
+        {
             Some(id) => Ok(Precondition::CommittedLeaderId { committed_leader_id: id.leader_id }),
             None => Err("the leader has not committed an entry in its term yet".to_string()),
         }
@@ -126,11 +123,8 @@ impl Group {
         let voters: BTreeSet<u64> = self.raft.voter_ids().collect();
         let new: Vec<u64> = desired.difference(&voters).copied().collect();
         // A learner of an abandoned change keeps its replication, which may be in the middle of a snapshot.
-        let learners: BTreeSet<u64> = self.raft.learner_ids().collect();
-        for id in &new {
-            if learners.contains(id) {
-                continue;
-            }
+        let known = BTreeSet::from_iter(self.raft.voter_ids().chain(self.raft.learner_ids()));
+        for id in desired.difference(&known) {
             let added = self.raft.add_learner(*id, EmptyNode::new(), false).await;
             added.map_err(|error| error.to_string())?;
         }
@@ -156,7 +150,7 @@ impl Group {
         let (_, target) = self.replication_progress(None);
         let is_behind = || new.iter().any(|id| self.replication_progress(Some(*id)).0 < target);
         let is_superseded = || self.new_voters.lock().as_ref() != Some(desired);
-        let is_connected = |id: &u64| self.calls.transport().connected(node_of(*id));
+        let is_connected = |id: &u64| self.network.calls.transport().connected(node_of(*id));
         while is_behind() {
             let is_over = || {
                 // A quiesced leader would not replicate.

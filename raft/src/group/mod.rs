@@ -52,10 +52,9 @@ use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::node_of;
-use quorate_cluster::transport::{Calls, ENTRY_MAX_BYTES};
+use quorate_cluster::transport::ENTRY_MAX_BYTES;
 use quorate_proto::internal::Command;
 use quorate_storage::engine::RangeTable;
 use quorate_types::planted::{Bug, is_planted};
@@ -66,11 +65,10 @@ use tracing_mutex::parkinglot::Mutex;
 use tracing_mutex::parkinglot::raw::RwLockReadGuard;
 
 use crate::consensus::key_counts::KeyCounter;
-use crate::consensus::network::ReplicationState;
+use crate::consensus::network::{NetworkFactory, ReplicationState};
 use crate::consensus::pace::Pace;
 use crate::consensus::recent_events::Subscriber;
 use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
-use crate::consensus::sync_times::SyncTimes;
 use crate::consensus::types::{CommandBytes, Consensus, LogId, Vote, vote_to_wire};
 use crate::group::backpressure::{RangePressure, WriteThrottle};
 use crate::group::claims::Claims;
@@ -205,12 +203,10 @@ pub struct Group {
     /// The phase when [`Group::phase`] was last called.
     pub(crate) phase: Mutex<phase::Phase>,
     pub(crate) shared: SharedState,
-    pub(crate) calls: Arc<Calls>,
-    pub(crate) distances: Arc<Distances>,
-    pub(crate) sync_times: Arc<SyncTimes>,
+    pub(crate) network: NetworkFactory,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) proposals: Proposals,
-    pub(crate) read_rounds: ReadRounds,
+    pub(crate) read_rounds: Arc<ReadRounds>,
     pub(crate) lease: ReadLeaseState,
     /// Pauses of writes for scans of several ranges.
     pub(crate) gate: WriteGate,
@@ -259,8 +255,8 @@ pub struct Group {
 
 quorate_types::send_and_sync!(
     Group: range, node, id, new_voters, kept_learners, split_state,
-    size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
-    sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
+    size_estimate, load, raft, server_metrics, shared, network, clock,
+    proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
     fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, refused_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
     quota_claims, backlog, opened_at, activity, overdue_wait, metrics, catalog, phase,

@@ -32,7 +32,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::{Mutex, MutexGuard};
 
-use crate::consensus::network::ReplicationState;
+use crate::consensus::network::{NetworkFactory, ReplicationState};
 use crate::consensus::pace::Pace;
 use crate::consensus::state_machine::AppliedState;
 use crate::consensus::types::{LogId, Vote, log_id_term, vote_to_wire};
@@ -161,12 +161,7 @@ impl Member {
 
 /// The rounds of one group.
 #[derive(Debug)]
-pub struct ReadRounds {
-    inner: Arc<Inner>,
-}
-
-#[derive(Debug)]
-struct Inner {
+pub(crate) struct ReadRounds {
     raft: RangeRaft,
     calls: Arc<Calls>,
     range: RangeId,
@@ -219,33 +214,29 @@ impl State {
 impl ReadRounds {
     pub(crate) fn new(
         raft: RangeRaft,
-        calls: Arc<Calls>,
-        range: RangeId,
+        network: &NetworkFactory,
         member: Member,
         pace: Arc<Pace>,
-        replication: Arc<ReplicationState>,
         clock: Arc<NodeClock>,
     ) -> ReadRounds {
         ReadRounds {
-            inner: Arc::new(Inner {
-                raft,
-                calls,
-                range,
-                member,
-                pace,
-                replication,
-                state: Mutex::default(),
-                transfer_term: AtomicU64::new(0),
-                must_renew_lease: AtomicBool::new(false),
-                fastest_majority: Mutex::default(),
-                faulty_leases: FaultyLeases::new(clock),
-            }),
+            raft,
+            calls: network.calls.clone(),
+            range: network.range,
+            member,
+            pace,
+            replication: network.replication.clone(),
+            state: Mutex::default(),
+            transfer_term: AtomicU64::new(0),
+            must_renew_lease: AtomicBool::new(false),
+            fastest_majority: Mutex::default(),
+            faulty_leases: FaultyLeases::new(clock),
         }
     }
 
     /// The replica's Raft log.
     pub(crate) fn log(&self) -> &GroupLog {
-        &self.inner.member.log
+        &self.member.log
     }
 
     /// Stops confirming reads in this term. Call it before a leadership transfer.
@@ -253,22 +244,25 @@ impl ReadRounds {
     /// The leader also rejects writes for the rest of its term. If the transfer target is down, the term ends
     /// when the followers' election timers expire, and a confirmation round would reset them.
     pub(crate) fn disable_for_term(&self) {
-        let term = self.inner.raft.metrics().borrow_watched().current_term;
-        self.inner.transfer_term.store(term, Ordering::Relaxed);
+        let term = self.raft.metrics().borrow_watched().current_term;
+        self.transfer_term.store(term, Ordering::Relaxed);
     }
 
     /// Waits for the next round, and returns the position that the read must see applied.
-    pub(crate) async fn join(&self) -> Result<Barrier, ReadError> {
-        let result = self.enqueue(self.inner.state.lock());
+    pub(crate) async fn join(self: &Arc<Self>) -> Result<Barrier, ReadError> {
+        let result = self.enqueue(self.state.lock());
         result.await.unwrap_or(Err(ReadError::Stopped))
     }
 
     /// Like `join`, but fails by `deadline`. Rounds time out themselves, so only a read with a close deadline
     /// needs a timer.
-    pub(crate) async fn join_until(&self, deadline: Instant) -> Result<Barrier, ReadError> {
-        let (now, timeout) = (Instant::now(), self.inner.timeout());
+    pub(crate) async fn join_until(
+        self: &Arc<Self>,
+        deadline: Instant,
+    ) -> Result<Barrier, ReadError> {
+        let (now, timeout) = (Instant::now(), self.timeout());
         let (result, needs_timer) = {
-            let mut state = self.inner.state.lock();
+            let mut state = self.state.lock();
             let needs_timer = !state.try_cover(deadline, now, timeout);
             (self.enqueue(state), needs_timer)
         };
@@ -283,7 +277,7 @@ impl ReadRounds {
 
     /// Adds a read to the next round.
     fn enqueue(
-        &self,
+        self: &Arc<Self>,
         mut state: MutexGuard<'_, State>,
     ) -> oneshot::Receiver<Result<Barrier, ReadError>> {
         let (sender, receiver) = oneshot::channel();
@@ -291,42 +285,40 @@ impl ReadRounds {
         let is_running = std::mem::replace(&mut state.running, true);
         drop(state);
         if !is_running {
-            tokio::spawn(self.inner.clone().run());
+            tokio::spawn(self.clone().run());
         }
         receiver
     }
 
     /// Like `join`, and also renews openraft's leader lease, without which it rejects writes.
-    pub(crate) async fn join_and_renew_lease(&self) -> Result<Barrier, ReadError> {
-        self.inner.must_renew_lease.store(true, Ordering::Relaxed);
+    pub(crate) async fn join_and_renew_lease(self: &Arc<Self>) -> Result<Barrier, ReadError> {
+        self.must_renew_lease.store(true, Ordering::Relaxed);
         self.join().await
     }
 
     /// Answers a follower's ReadIndex request without waiting, if the request confirms this leader and the
     /// leader has applied its whole log.
     pub(crate) fn try_read_index(&self, request: &wire::ReadIndexRequest) -> Option<Barrier> {
-        let leader_state = self.inner.state_confirmed_by(request)?;
-        self.inner.member.idle_read_index(leader_state.term())
+        let leader_state = self.state_confirmed_by(request)?;
+        self.member.idle_read_index(leader_state.term())
     }
 
     /// Like `join`, for a follower's ReadIndex request. Fails instead of forwarding if this node is not the
     /// leader.
     pub(crate) async fn join_as_leader(
-        &self,
+        self: &Arc<Self>,
         request: &wire::ReadIndexRequest,
     ) -> Result<Barrier, ReadError> {
-        let leader = self.inner.raft.server_metrics().borrow_watched().current_leader;
-        if leader != Some(self.inner.member.id) {
+        let leader = self.raft.server_metrics().borrow_watched().current_leader;
+        if leader != Some(self.member.id) {
             return Err(ReadError::NotLeader { hint: leader.map(node_of) });
         }
-        match self.inner.confirm_by_request(request).await {
+        match self.confirm_by_request(request).await {
             Some(barrier) => Ok(barrier),
             None => self.join().await,
         }
     }
-}
 
-impl Inner {
     /// Runs rounds, sequentially or overlapping, until no read is waiting.
     async fn run(self: Arc<Self>) {
         loop {
@@ -369,7 +361,7 @@ impl Inner {
 
     /// The leader's round: a majority confirms that no newer leader has been elected.
     ///
-    /// Only responses to [`Inner::collect_witnesses`] count. openraft's lease and heartbeats may predate the read.
+    /// Only responses to [`ReadRounds::collect_witnesses`] count. openraft's lease and heartbeats may predate the read.
     async fn confirm_as_leader(&self, timeout: Duration) -> Result<Barrier, ReadError> {
         let round = async {
             let round = tokio::time::timeout(timeout, self.round());

@@ -164,7 +164,7 @@ impl OriginCounts {
 impl Group {
     /// Records a leader-only request from a client of `node`.
     pub fn record_request_origin(&self, node: NodeId) {
-        if self.distances.has_regions() {
+        if self.network.distances.has_regions() {
             let mut counts = self.request_origins.0.lock();
             let count = counts.by_node.entry(node).or_default();
             *count = count.saturating_add(1);

@@ -15,7 +15,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 impl Group {
     /// When an attempt that starts now ends, given the measured network and the disks of a majority.
     pub(crate) fn step_deadline(&self) -> Instant {
-        let disk_margin = self.sync_times.majority_margin(&self.voter_nodes(), |_| true);
+        let disk_margin = self.network.sync_times.majority_margin(&self.voter_nodes(), |_| true);
         Instant::now() + self.scaled_timeout(STEP_TIMEOUT) + disk_margin
     }
 

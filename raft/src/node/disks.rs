@@ -17,10 +17,11 @@ use quorate_proto::internal::Disk;
 use quorate_storage::log::Vote;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::consensus::log_store::{await_sync, sync_callback};
 use crate::node::membership::MemberEvent;
 use crate::node::{Inner, StartError, checksummed_file};
 
@@ -256,17 +257,9 @@ impl Inner {
     }
 
     async fn save_disk_vote(&self, vote: Vote) -> Result<(), StartError> {
-        let (sender, synced) = oneshot::channel();
-        let done = Box::new(move |result| {
-            // The receiver waits below.
-            let _ = sender.send(result);
-        });
+        let (done, synced) = sync_callback();
         self.log.group(DISK_GROUP).save_vote(vote, done);
-        match synced.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(StartError::OwnDisk(error.to_string())),
-            Err(_) => Err(StartError::OwnDisk("the log is closed".to_string())),
-        }
+        await_sync(synced).await.map_err(|error| StartError::OwnDisk(error.to_string()))
     }
 
     /// The member ID of this node's replica of a range, according to `view`: the persisted catalog that the

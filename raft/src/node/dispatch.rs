@@ -228,8 +228,7 @@ impl Inner {
 
     /// Whether the local replica is the one that the sender addressed, and not a later one on the same node.
     fn is_addressed_replica(&self, range: RangeId, generation: u32) -> bool {
-        let group = self.groups.member_id(range);
-        group.is_none_or(|id| generation_of(id) == generation)
+        self.groups.get(range).is_none_or(|group| generation_of(group.id) == generation)
     }
 
     fn dispatch(&self, from: NodeId, range: RangeId, id: u64, body: Body) {
@@ -299,12 +298,8 @@ impl Inner {
         // this replica's own last entries as committed.
         let term_of = |id: Option<wire::LogId>| id.map_or(0, |id| id.term);
         if term_of(request.committed) > vote.term {
-            return self.refuse(
-                from,
-                range,
-                id,
-                "the committed entry has a later term than the leader",
-            );
+            let problem = "the committed entry has a later term than the leader";
+            return self.refuse(from, range, id, problem);
         }
         // openraft asserts that it never receives such a vote.
         if !vote.committed {

@@ -130,7 +130,7 @@ async fn serve_transfer(group: &Group, request: &wire::TransferLeader) -> Body {
     let last = request.last.as_ref().map(log_id_from_wire);
     group.yield_to_transfer(request.from.unwrap_or_default().term, request.to);
     // openraft waits only one election timeout for the leader's last entry to be synced.
-    let until = Instant::now() + group.sync_times.margin(group.node);
+    let until = Instant::now() + group.network.sync_times.margin(group.node);
     let problem = loop {
         let transfer = TransferLeaderRequest::new(from, request.to, last);
         match group.raft.handle_transfer_leader(transfer).await {

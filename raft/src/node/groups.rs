@@ -21,11 +21,6 @@ impl Groups {
         self.by_range.read().get(&range).cloned()
     }
 
-    /// The member ID of the local replica of a range.
-    pub(crate) fn member_id(&self, range: RangeId) -> Option<u64> {
-        self.by_range.read().get(&range).map(|group| group.id)
-    }
-
     pub(crate) fn contains(&self, range: RangeId) -> bool {
         self.by_range.read().contains_key(&range)
     }

@@ -49,7 +49,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use openraft::{Config, SnapshotPolicy};
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::distances::REGION_BYTES_PER_SECOND_DEFAULT;
@@ -373,19 +372,8 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
 
 impl RaftNode {
     /// Opens this node's groups and starts communicating with its peers.
-    ///
-    /// The future is boxed, like the other large ones, so that it is compiled only once, in this optimized
-    /// crate.
-    pub fn start(
-        options: RaftNodeOptions,
-        env: Environment,
-        log: NodeLog,
-        engine: Engine,
-    ) -> BoxFuture<'static, Result<RaftNode, StartError>> {
-        Box::pin(Self::open(options, env, log, engine))
-    }
-
-    async fn open(
+    #[quorate_types::boxed_future]
+    pub async fn start(
         options: RaftNodeOptions,
         env: Environment,
         log: NodeLog,
@@ -683,37 +671,25 @@ impl Inner {
         // The node may have crashed after the range's last entry, before creating its successors.
         machine.create_successors().await.map_err(restore)?;
         let shared = machine.shared();
-        let replication = Arc::default();
         let voted_term = store.voted_term.clone();
-        let factory = NetworkFactory {
+        let network = NetworkFactory {
             is_short_of_space: self.throttle.space.is_short_of_space.clone(),
             range,
             calls: self.calls.clone(),
             distances: self.peers.distances().clone(),
             sync_times: self.peers.sync_times().clone(),
-            replication: Arc::clone(&replication),
+            replication: Arc::default(),
         };
         let pace = Arc::<Pace>::default();
         let _startup = machine.begin_startup();
-        let raft = RangeRaft::new(id, self.config.clone(), factory, store, machine);
+        let raft = RangeRaft::new(id, self.config.clone(), network.clone(), store, machine);
         let raft = pace::with_pace(pace.clone(), raft)
             .await
             .map_err(|error| StartError::Consensus { range, problem: error.to_string() })?;
-        let calls = self.calls.clone();
-        let rounds = ReadRounds::new(
-            raft.clone(),
-            calls,
-            range,
-            Member {
-                id,
-                voted_term: voted_term.clone(),
-                log: self.log.group(range.0),
-                applied: shared.applied.subscribe(),
-            },
-            pace.clone(),
-            Arc::clone(&replication),
-            self.clock.clone(),
-        );
+        let (log, applied) = (self.log.group(range.0), shared.applied.subscribe());
+        let member = Member { id, voted_term: voted_term.clone(), log, applied };
+        let rounds =
+            ReadRounds::new(raft.clone(), &network, member, pace.clone(), self.clock.clone());
         let group = Arc::new(Group {
             server_metrics: raft.server_metrics(),
             metrics: raft.metrics(),
@@ -730,11 +706,8 @@ impl Inner {
             proposals: Proposals::new(raft.clone()),
             raft,
             shared,
-            calls: self.calls.clone(),
             clock: self.clock.clone(),
-            distances: self.peers.distances().clone(),
-            sync_times: self.peers.sync_times().clone(),
-            read_rounds: rounds,
+            read_rounds: Arc::new(rounds),
             lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
             is_addition_applied: AtomicBool::new(false),
@@ -744,7 +717,8 @@ impl Inner {
             confirmed_at: Mutex::default(),
             request_origins: RequestOrigins::default(),
             delegated_transfers: DelegatedTransfers::default(),
-            replication,
+            replication: network.replication.clone(),
+            network,
             leadership: Leadership::default(),
             installing: tokio::sync::Mutex::default(),
             voted_term,

@@ -9,8 +9,8 @@ use quorate_cluster::version::{CLUSTER_VERSION, OLDEST_VERSION, set_initial_vers
 use quorate_proto::internal as wire;
 use quorate_proto::internal::command;
 use quorate_types::{NodeId, RangeId, chain, probe};
-use tokio::sync::oneshot;
 
+use crate::consensus::log_store::{await_sync, sync_callback};
 use crate::group::Group;
 use crate::group::range_options::range_options;
 use crate::node::lost_ranges::history_start_command;
@@ -138,13 +138,9 @@ impl Inner {
     /// Deletes a range's data. The log goes first, so that a restart finds either the engine's complete,
     /// self-contained state or nothing.
     pub(crate) async fn drop_data(&self, range: RangeId) {
-        let (sender, removed) = oneshot::channel();
-        let done = Box::new(move |result| {
-            // The receiver waits below.
-            let _ = sender.send(result);
-        });
+        let (done, removed) = sync_callback();
         self.log.remove_group(range.0, done);
-        if !matches!(removed.await, Ok(Ok(()))) {
+        if await_sync(removed).await.is_err() {
             tracing::warn!(%range, "failed to delete the log of a closed replica");
             return;
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use quorate_types::boxed_future;
 use tokio::time::Instant;
 
 use crate::node::RaftNode;
@@ -14,23 +14,14 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 impl RaftNode {
     /// Transfers leadership of all groups to live, caught-up replicas where possible. The node keeps serving.
     /// Returns the number of groups that it led, and how many of them it no longer leads.
-    pub fn transfer_leaderships(&self) -> BoxFuture<'_, (usize, usize)> {
-        Box::pin(self.transfer_all())
-    }
-
-    async fn transfer_all(&self) -> (usize, usize) {
+    #[boxed_future]
+    pub async fn transfer_leaderships(&self) -> (usize, usize) {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let groups = self.inner.groups.all();
-        let transfers = groups.iter().filter(|g| g.is_leader()).map(|group| {
-            let inner = self.inner.clone();
-            async move {
-                inner.rebalancer.transfer_group_leadership(group, deadline).await;
-                !group.is_leader()
-            }
-        });
-        let results = futures::future::join_all(transfers).await;
-        let transferred = results.iter().filter(|transferred| **transferred).count();
-        (results.len(), transferred)
+        let led = Vec::from_iter(groups.iter().filter(|group| group.is_leader()));
+        let transfer = |group| self.inner.rebalancer.transfer_group_leadership(group, deadline);
+        futures::future::join_all(Vec::from_iter(led.iter().copied().map(transfer))).await;
+        (led.len(), led.iter().filter(|group| !group.is_leader()).count())
     }
 
     /// Stops the node immediately, like a crash: no leadership transfers, flushes or responses. This is for
@@ -49,11 +40,8 @@ impl RaftNode {
     }
 
     /// Stops everything. First call [`RaftNode::transfer_leaderships`] and stop accepting requests.
-    pub fn stop(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.stop_all())
-    }
-
-    async fn stop_all(&self) {
+    #[boxed_future]
+    pub async fn stop(&self) {
         for task in self.inner.tasks.lock().drain(..) {
             task.abort();
         }

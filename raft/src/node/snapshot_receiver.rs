@@ -131,7 +131,10 @@ impl Inner {
         let period = period.filter(|period| period.attempt == chunk.snapshot_id);
         let spool = match period.map(|period| &period.stage) {
             Some(Stage::Collecting(spool)) => spool.clone(),
-            Some(Stage::Installing(_)) => return Ok(ChunkOutcome::Respond(installing())),
+            Some(Stage::Installing(_)) => {
+                let response = wire::SnapshotResponse { installing: true, ..Default::default() };
+                return Ok(ChunkOutcome::Respond(response));
+            }
             Some(Stage::Installed(answer)) => {
                 probe!("snapshot: chunk repeated after the installation");
                 return Ok(ChunkOutcome::Respond(*answer));
@@ -217,10 +220,6 @@ impl Inner {
         let body = Body::SnapshotResponse(answer);
         self.calls.respond(from, Class::Bulk, range.0, id, body);
     }
-}
-
-fn installing() -> wire::SnapshotResponse {
-    wire::SnapshotResponse { installing: true, ..Default::default() }
 }
 
 async fn install(

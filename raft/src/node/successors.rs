@@ -182,11 +182,8 @@ impl Inner {
         let both = [stored(&left)?, stored(&right)?];
         // The `End` entry is the same on all nodes, whatever follows it in either log.
         let ended = left.shared.machine.lock().ended().cloned().unwrap_or_default();
-        let span = Heir {
-            range: range.0,
-            start: successor.interval.start.clone(),
-            end: successor.interval.end.clone(),
-        };
+        let (start, end) = (successor.interval.start.clone(), successor.interval.end.clone());
+        let span = Heir { range: range.0, start, end };
         let meta = merged_meta(both, &span);
         let mut meta = meta.map_err(|error| restore(std::io::Error::other(error)))?;
         let members: BTreeSet<u64> = ended.members.into_iter().collect();

@@ -2,7 +2,6 @@
 //! changes the catalog there.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -172,17 +171,11 @@ impl CatalogStore {
     /// Persists and returns the current catalog. After a crash, a node must not act on an older catalog than
     /// it did before.
     pub(crate) async fn persist(self: &Arc<Self>) -> Result<Arc<CatalogView>, StartError> {
-        let view = self.current();
-        let saved = self.save_copy(&view).await;
-        saved.map_err(StartError::CatalogCopy)?;
-        Ok(view)
-    }
-
-    async fn save_copy(self: &Arc<Self>, view: &Arc<CatalogView>) -> io::Result<()> {
-        if self.saved_epoch() >= view.epoch() {
-            return Ok(());
+        let current = self.current();
+        if self.saved_epoch() >= current.epoch() {
+            return Ok(current);
         }
-        let (store, view) = (self.clone(), view.clone());
+        let (store, view) = (self.clone(), current.clone());
         let write = move || {
             let _saving = store.saving.lock();
             if store.saved_epoch() < view.epoch() {
@@ -191,7 +184,8 @@ impl CatalogStore {
             }
             Ok(())
         };
-        checksummed_file::write_in_background(&*self.disk, "catalog-copy", write).await
+        let saved = checksummed_file::write_in_background(&*self.disk, "catalog-copy", write).await;
+        saved.map(|()| current).map_err(StartError::CatalogCopy)
     }
 }
 

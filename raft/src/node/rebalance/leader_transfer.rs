@@ -1,7 +1,6 @@
 //! Gives up the leadership of a range: before a shutdown or a move, or because of a slow disk.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_cluster::replica_ids::node_of;
 use tokio::time::Instant;
@@ -25,8 +24,7 @@ impl Rebalancer {
                     Ok(false) | Err(_) => return,
                 }
             };
-            let election_timeout = Duration::from_millis(self.options.election_max_ms);
-            let attempt_deadline = Instant::now() + group.pace.stretched(election_timeout);
+            let attempt_deadline = Instant::now() + group.election_timeout();
             let result = group.transfer_to_member(target, attempt_deadline.min(deadline)).await;
             if result == Err(ProposeError::Stopped) {
                 return;
