@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{open_console, run_suggested};
+use super::{open_console, paste, run_suggested};
 use crate::harness::Cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,8 +79,8 @@ async fn losses_and_leaders_are_those_of_the_command_line() {
     cluster.wait_for_replicas("flags/dark").await;
     cluster.node(3).kill();
     cluster.node(2).kill();
-    browser.wait_for_text("Linearizable requests are refused");
-    run_suggested(&mut browser, &cluster.cli()).await;
+    browser.wait_for_text("network partition");
+    let remedies = browser.texts(".command code");
     browser.go("ranges");
     browser.wait_until("range without a leader", |browser| {
         let leaders = browser.texts("td .leader");
@@ -94,4 +94,12 @@ async fn losses_and_leaders_are_those_of_the_command_line() {
     browser.wait_for_text("No change was made.");
     let is_script_error = |error: &&Value| error.get("exceptionDetails").is_some();
     assert_eq!(browser.errors().iter().find(is_script_error), None);
+
+    // The remedy for a partition asks the other nodes, so they must run.
+    cluster.restart(&[2, 3]).await;
+    assert!(!remedies.is_empty());
+    for line in remedies {
+        let output = paste(&cluster.cli(), &line, b"").await;
+        assert_eq!(output.code, 0, "{line}: {output:?}");
+    }
 }

@@ -1,7 +1,7 @@
 // A heat map of requests (keys top to bottom, time left to right), and the table of hot keys.
 
 import { el, section, svg, table } from "./dom.js";
-import { bytesOf, hexOf, href, text } from "./format.js";
+import { bytesOf, counted, hexOf, href, text } from "./format.js";
 import { pagedList } from "./pager.js";
 
 /** @import { Range } from "./types.js" */
@@ -38,10 +38,10 @@ export function heat(view, ranges, keysOf) {
     // Scaled by the square root, so that low rates stay visible next to high ones.
     const cells = range.rates.map((rate, at) => rate > 0 && svg("rect", { x: COLUMNS - range.rates.length + at, width: 1, height: 1, opacity: Math.sqrt(rate / max) }));
     return [el("span", { title: `Range ${range.id}, ${label}` }, label),
-      svg("svg", { viewBox: `0 0 ${COLUMNS} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${range.requests} keys per second now` }, cells)];
+      svg("svg", { viewBox: `0 0 ${COLUMNS} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${counted(range.requests, "key")} per second now` }, cells)];
   };
   return section("Requests over time",
-    el("p", { class: "quiet" }, max ? `The strongest colour represents ${max.toLocaleString("en")} keys per second in one range. The latest sample is on the right.` : "No requests since you opened this page.",
+    el("p", { class: "quiet" }, max ? `The strongest colour represents ${counted(max, "key")} per second in one range. The latest sample is on the right.` : "No requests since you opened this page.",
       max > 0 && listed.length < ranges.length && " Ranges without requests are omitted."),
     listed.length > 0 && pagedList(view, "bands", listed, (page) => el("div", { class: "card heat" }, page.map(band)), BANDS_MAX),
     hotKeys(view, ranges));
