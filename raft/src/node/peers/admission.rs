@@ -54,7 +54,7 @@ impl Peers {
     }
 
     /// This node's uptime when it sent the heartbeat that `heartbeat` echoes.
-    fn echoed_uptime(&self, heartbeat: &wire::NodeBeat) -> Option<Duration> {
+    pub(super) fn echoed_uptime(&self, heartbeat: &wire::NodeBeat) -> Option<Duration> {
         let uptime = Duration::from_micros(heartbeat.echo.wrapping_sub(self.incarnation));
         (heartbeat.echo != 0 && uptime <= self.started_at.elapsed()).then_some(uptime)
     }

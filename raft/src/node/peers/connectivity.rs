@@ -5,6 +5,7 @@
 //! messages arrive in both directions, because a request needs both.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_cluster::failure_detector::{HEARTBEAT_INTERVAL, PeerLiveness};
 use quorate_proto::internal as wire;
@@ -102,11 +103,12 @@ impl PeerReports {
 
 impl Peers {
     /// Records what a heartbeat reports. A peer that has stopped hearing this node while it was paused is believed only
-    /// once new heartbeats have had time to reach that peer.
+    /// if new heartbeats had had time to reach it. The time of a report is when it was sent, however late it is read.
     pub(super) fn record_report(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
-        let (time, now) =
-            (self.scaled_timeout(RESUME_HEARTBEATS * HEARTBEAT_INTERVAL), self.detector_time());
-        let has_resumed = self.detector.lock().has_resumed_within(time, now);
+        let (now, held) = (self.detector_time(), Duration::from_micros(heartbeat.held));
+        let sent_at = self.echoed_uptime(heartbeat).map_or(now, |it| now.min(it + held));
+        let time = self.scaled_timeout(RESUME_HEARTBEATS * HEARTBEAT_INTERVAL);
+        let has_resumed = self.detector.lock().has_resumed_within(time, sent_at);
         let is_excused = has_resumed
             && self.reports.hears(from, self.node) == Some(true)
             && !is_planted(Bug::PauseAsPartition);
