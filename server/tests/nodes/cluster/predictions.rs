@@ -18,7 +18,8 @@ use crate::requests::{Call, NEW_SESSION, get, hashed, new_keyspace, put};
 const KEYSPACE: &str = "predicted";
 /// Longer than elections and the bound of `bounded`.
 const SETTLE_TIME: Duration = Duration::from_secs(12);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const ABSORB_TIME: Duration = Duration::from_millis(500);
 /// Checked in addition to the usual levels.
 const MORE_LEVELS: [&str; 3] =
     ["eventual:2", "linearizable@1s > eventual:one", "linearizable@1s > stale"];
@@ -119,11 +120,12 @@ async fn check(seed: u64, case: &Case) {
         measure(&cluster, case, &nodes, &Level::Linearizable.into(), true).await;
     }
     sides.extend(layout.predict_levels(&outage, &MORE_LEVELS.map(|it| it.parse().unwrap())));
-    let mut checks = Vec::new();
+    let [mut gets, mut puts] = [Vec::new(), Vec::new()];
     for side in &sides {
         for level in &side.levels {
             for (is_put, predicted) in [(false, level.read), (true, level.write)] {
                 let (cluster, level) = (&cluster, &level.level);
+                let checks = if is_put { &mut puts } else { &mut gets };
                 checks.extend(predicted.map(|predicted| async move {
                     let nodes = Vec::from_iter(side.nodes.iter().copied().map(node_index));
                     let measured = measure(cluster, case, &nodes, level, is_put).await;
@@ -140,8 +142,13 @@ async fn check(seed: u64, case: &Case) {
             }
         }
     }
-    assert!(checks.len() >= 20, "{} checks", checks.len());
-    let wrong = Vec::from_iter(join_all(checks).await.into_iter().flatten());
+    assert!(gets.len() >= 10 && puts.len() >= 8, "{} gets, {} puts", gets.len(), puts.len());
+    let mut wrong = Vec::from_iter(join_all(gets).await.into_iter().flatten());
+    // A quorum put may report a fallback while the log absorbs other writes, so the levels take turns.
+    for check in puts {
+        wrong.extend(check.await);
+        tokio::time::sleep(ABSORB_TIME).await;
+    }
     assert!(wrong.is_empty(), "seed {seed}, {case:?}: {wrong:#?}");
 }
 
