@@ -24,6 +24,8 @@ use crate::hosts::Link;
 pub(super) const ETCD_KEYSPACE: &str = "etcd";
 /// The timeout of the lab's own requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to look up the primaries of a key, which delays a request of the application.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum time for a new cluster to enable all features, and to name its leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -134,11 +136,11 @@ impl Testbed {
     }
 
     /// The primaries of a call's key: its leader, and then the others in ascending order. Those of the keyspace
-    /// `default` if the key is invalid, or no node responds. Never empty.
+    /// `default` if the key is invalid, or no node responds in time. Never empty.
     pub(super) async fn primaries(&self, call: &Call) -> Vec<usize> {
         let key = Some(Bytes::copy_from_slice(call.key())).filter(|key| !key.is_empty());
-        let mut holders =
-            self.admin.explain(call.keyspace(), key).await.unwrap_or_default().holders;
+        let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, self.admin.explain(call.keyspace(), key));
+        let mut holders = lookup.await.ok().and_then(Result::ok).unwrap_or_default().holders;
         holders.retain(|it| it.primary);
         holders.sort_by_key(|it| (!it.leader, it.node));
         if holders.is_empty() {
