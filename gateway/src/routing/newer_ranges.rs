@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::routing::Router;
+use crate::timers::{Backoff, CATCH_UP_TIMEOUT};
 
 /// The parts of a request that contain dots.
 pub(crate) struct CausalFields<'a> {
@@ -86,13 +87,17 @@ impl Router {
             let is_pending =
                 |catalog: &CatalogView| catalog.range(range).is_some() && is_newer(catalog, range);
             let mut catalogs = self.node.watch_catalog();
-            tokio::select! {
-                biased;
-                _ = catalogs.wait_for(|catalog| !is_pending(catalog)) => {}
-                () = self.probe_parents(range, deadline) => {}
-            }
-            if is_pending(&self.node.catalog()) {
-                return Err(GatewayError::RangeMoved { range });
+            let until = deadline.min(Instant::now() + self.node.scaled_timeout(CATCH_UP_TIMEOUT));
+            let mut backoff = Backoff::default();
+            while is_pending(&self.node.catalog()) {
+                tokio::select! {
+                    biased;
+                    _ = catalogs.wait_for(|catalog| !is_pending(catalog)) => {}
+                    () = self.probe_parents(range, deadline) => {}
+                }
+                if is_pending(&self.node.catalog()) && !backoff.wait(None, until).await {
+                    return Err(GatewayError::RangeMoved { range });
+                }
             }
         }
         Ok(())
