@@ -8,10 +8,13 @@ fn await_of_an_eventual_write_hastens_its_absorption() {
     script(plan(3, Workload::Mixed), async |world| {
         for key in 0..4 {
             sleep(DETECTION_TIME).await;
-            let written = world.try_put(0, key, 1, STRICT_ONE).await.unwrap();
+            world.try_put(0, key, 1, STRICT_ONE).await.unwrap();
+            let get = Request::Get(get_request(world.keyspace(), key, Level::ONE));
+            let got = world.serve(0, TIMEOUT, get).await.unwrap();
             let request = Request::AwaitConverged(v1::AwaitConvergedRequest {
                 keyspace: world.keyspace().to_owned(),
-                session_token: written.session_token,
+                key: encode_key(key),
+                context: got.receipt().unwrap().context.clone(),
                 ..v1::AwaitConvergedRequest::default()
             });
             world.serve(1, Duration::from_millis(75), request).await.unwrap();
@@ -25,10 +28,15 @@ fn new_keyspace_serves_while_a_primary_opens_its_replica() {
     script(plan(3, Workload::Mixed), async |world| {
         world.disk(1).set_sync_latency(Duration::from_millis(50));
         let request = v1::CreateKeyspaceRequest { name: "new".to_owned(), ..Default::default() };
-        world.request_keyspace(request).await.unwrap();
         let raft = world.process(1).unwrap().raft;
-        world.until("the node has the catalog", || raft.catalog().keyspace("new").is_some()).await;
-        assert!(raft.opened_epoch() < raft.catalog().epoch());
-        world.serve(1, TIMEOUT, Request::Put(put_request("new", 0, 1, STRICT_ONE))).await.unwrap();
+        let write = async {
+            drop(raft.watch_catalog().wait_for(|it| it.keyspace("new").is_some()).await.unwrap());
+            assert!(raft.opened_epoch() < raft.catalog().epoch());
+            world
+                .serve(1, TIMEOUT, Request::Put(put_request("new", 0, 1, STRICT_ONE)))
+                .await
+                .unwrap();
+        };
+        tokio::join!(world.request_keyspace(request), write).0.unwrap();
     });
 }
