@@ -52,8 +52,8 @@ func (s *sharedState) markFailed(index int) {
 	s.detours.failed(index)
 }
 
-// retryState is the retry policy for one request: the endpoint and hedge delay of each attempt, whether to retry, and which
-// error to report. It does no I/O.
+// retryState is the retry policy for one request: the endpoint and hedge delay of each attempt, whether to retry, and
+// which error to report. It does no I/O.
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
 // eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.

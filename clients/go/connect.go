@@ -32,7 +32,8 @@ const (
 	endpointDefault = "127.0.0.1:7450"
 	endpointsMax    = 64
 	timeoutDefault  = 5 * time.Second
-	// The time for TCP, TLS and the first HTTP/2 frame. A request does not wait that long before it tries another endpoint.
+	// The time for TCP, TLS and the first HTTP/2 frame. A request does not wait that long before it tries another
+	// endpoint.
 	connectTimeout = 10 * time.Second
 	// A ping waits behind the data that was sent before it, so pings only clean up; health checks detect a frozen
 	// endpoint.

@@ -165,8 +165,9 @@ func (f *flight) send(latest *attempt, alternatives []int, hedgeDelay time.Durat
 			cause := context.Cause(monitored)
 			isFrozen := errors.Is(cause, errFrozen)
 			if errors.Is(cause, errOverdue) || isFrozen && isSent.Load() {
-				stall := failure{problem: cause.Error(), isSent: true, isTimeout: true, isFrozen: isFrozen, isStalled: true}
-				return nil, &stall, nil
+				return nil, &failure{
+					problem: cause.Error(), isSent: true, isTimeout: true, isFrozen: isFrozen, isStalled: true,
+				}, nil
 			}
 			// It has made no progress that could be lost, or the request has ended.
 			abandon(cause)

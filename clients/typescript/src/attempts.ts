@@ -374,7 +374,9 @@ export class RetryState {
  */
 function withSharedTime(rungs: readonly Rung[]): Rung[] {
   let share = ATTEMPT_MS;
-  return rungs.map((rung, at) => (rung.budgetMs || at === rungs.length - 1 ? rung : { ...rung, budgetMs: (share >>= 1) }));
+  return rungs.map((rung, at) =>
+    rung.budgetMs || at === rungs.length - 1 ? rung : { ...rung, budgetMs: (share >>= 1) },
+  );
 }
 
 /** Whether no attempt of the request was or will be applied. */

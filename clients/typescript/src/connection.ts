@@ -17,7 +17,8 @@ const CHANNEL_OPTIONS = {
   "grpc.max_receive_message_length": MESSAGE_MAX_BYTES,
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 500,
-  // A ping waits behind the data that was sent before it, so pings only clean up; health checks detect a frozen endpoint.
+  // A ping waits behind the data that was sent before it, so pings only clean up; health checks detect a frozen
+  // endpoint.
   "grpc.keepalive_time_ms": 10_000,
   "grpc.keepalive_timeout_ms": 60_000,
 };

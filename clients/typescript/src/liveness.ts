@@ -69,7 +69,7 @@ export class StreamMonitor {
     this.#probe = undefined;
   }
 
-  /** Waits if the connection has responded lately, to any request. Otherwise sends a health check, or gives up on one. */
+  /** Waits if the connection has responded lately. Otherwise sends a health check, or gives up on one. */
   #check(): void {
     const { transport, shared, index, connection } = this;
     if (transport.isEnded() || connection.isClosed) return;
