@@ -181,7 +181,7 @@ impl Browser {
     fn focus(&mut self, label: &str) {
         let script = format!(
             "[...(document.querySelector('dialog[open]') ?? document).querySelectorAll('button, a')]\
-             .find((one) => one.textContent.includes({label:?}) && !one.ariaDisabled).focus() ?? true"
+             .find((one) => one.textContent.includes({label:?}) && one.checkVisibility() && !one.ariaDisabled).focus() ?? true"
         );
         self.wait_until(&format!("button `{label}`"), |browser| browser.evaluate(&script) == true);
     }

@@ -89,8 +89,9 @@ async fn a_user_signs_in_lands_on_their_prefix_and_is_offered_only_what_they_may
     // `script` provides the terminal on which the command asks for the password.
     browser.press("Sign out");
     browser.fill("[aria-label='User name']", "ada");
-    let line = format!("script -qec '{}' /dev/null", browser.texts(".command code")[0]);
-    let printed = paste(&cluster.cli(), &line, b"secret\n").await.text();
+    let typing = "until grep -qs Password screen; do sleep 0.1; done; echo secret";
+    let line = format!("({typing}) | script -qefc '{}' screen", browser.texts(".command code")[0]);
+    let printed = paste(&cluster.cli().in_dir(cluster.dir()), &line, b"").await.text();
     sign_in(&mut browser, printed.split_whitespace().last().unwrap());
     browser.wait_for_text("Signed in as ada");
     for (page, _) in pages_with_actions {
