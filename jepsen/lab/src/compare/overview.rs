@@ -9,7 +9,7 @@ use super::table::percent;
 /// The styles that the table adds to those of the page.
 pub(super) const STYLE: &str = "#overview table{width:100%;font-size:.9em}#overview td{padding:.1em .5em}\
     #overview td.left{white-space:normal}\
-    .bar{display:inline-block;width:6em;height:.7em;background:var(--line)}\
+    .bar{display:inline-block;width:3.5em;height:.7em;background:var(--line)}\
     .bar i{display:block;height:100%;background:var(--done)}";
 
 /// One level of one store.
