@@ -360,7 +360,7 @@ pub(crate) mod tests {
     fn placed(replication: u8, survive: &str, leaders: &str) -> CatalogView {
         let mut next = catalog(replication);
         set_geography(&mut next, "k", &geography_with(survive, leaders)).unwrap();
-        place_new_keyspace(&mut next, "k").unwrap();
+        place_new_keyspace(&mut next, "k", &[]).unwrap();
         CatalogView::new(next).unwrap()
     }
 
