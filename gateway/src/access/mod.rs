@@ -117,16 +117,17 @@ impl Principal {
         headers.get(AUTHORIZATION).or_else(|| headers.get(ETCD_TOKEN))
     }
 
+    /// Returns the token in that header, which is empty if it is not text.
+    pub fn token(headers: &HeaderMap) -> Option<&str> {
+        let text = Principal::token_header(headers)?.to_str().unwrap_or_default();
+        let is_bearer = text.get(..BEARER.len()).is_some_and(|it| it.eq_ignore_ascii_case(BEARER));
+        Some(if is_bearer { &text[BEARER.len()..] } else { text }.trim())
+    }
+
     /// Builds the caller from its connection and headers. A token takes precedence over a certificate.
     pub fn from_connection(caller: Option<&Caller>, headers: &HeaderMap) -> Principal {
-        let credential = match (Principal::token_header(headers), caller) {
-            (Some(text), _) => {
-                let text = text.to_str().unwrap_or_default();
-                let is_bearer = text.get(..BEARER.len());
-                let is_bearer = is_bearer.is_some_and(|prefix| prefix.eq_ignore_ascii_case(BEARER));
-                let secret = if is_bearer { &text[BEARER.len()..] } else { text };
-                Credential::Secret(secret.trim().into())
-            }
+        let credential = match (Principal::token(headers), caller) {
+            (Some(secret), _) => Credential::Secret(secret.into()),
             // A node's certificate does not identify a user.
             (None, Some(caller)) if !caller.is_node() => match &caller.certificate {
                 Some(certificate) => Credential::Certificate(Arc::clone(certificate)),

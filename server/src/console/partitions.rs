@@ -6,7 +6,6 @@ use std::io;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::header::AUTHORIZATION;
 use axum::http::{Extensions, HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
@@ -14,6 +13,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use futures::future::join_all;
 use quorate_gateway::Gateway;
+use quorate_gateway::access::Principal;
 use quorate_gateway::access::origin::console_rejection_reason;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -80,11 +80,6 @@ async fn check_origin(console: ConsoleRequest, request: Request, next: Next) -> 
     }
 }
 
-/// The caller's access token, which the other nodes require too.
-fn token(headers: &HeaderMap) -> Option<&str> {
-    headers.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
-}
-
 fn refusal(error: io::Error) -> (StatusCode, String) {
     match error.kind() {
         io::ErrorKind::InvalidInput => (StatusCode::BAD_REQUEST, error.to_string()),
@@ -110,7 +105,7 @@ async fn change_links(
         let network =
             tokio::task::spawn_blocking(move || DevNetwork::change(&transport.dir, &change))
                 .await??;
-        io::Result::Ok(network.reload_nodes(&[], token(&headers)).await)
+        io::Result::Ok(network.reload_nodes(&[], Principal::token(&headers)).await)
     });
     let problems = changed.await.unwrap_or_else(|error| Err(error.into())).map_err(refusal)?;
     Ok(Json(json!({"problems": problems})))
@@ -132,9 +127,12 @@ async fn relay(
         ));
     }
     let network = DevNetwork::read(&transport.dir).map_err(refusal)?;
-    let responses =
-        join_all(requests.into_iter().map(|request| relay_one(&network, request, token(&headers))))
-            .await;
+    let responses = join_all(
+        requests
+            .into_iter()
+            .map(|request| relay_one(&network, request, Principal::token(&headers))),
+    )
+    .await;
     Ok(Json(responses.into()))
 }
 
