@@ -139,7 +139,9 @@ impl Replica {
         placement: Option<&RangePlacement>,
     ) -> Phase {
         let (range, to) = (self.range, self.phase_of(state, placement));
-        let from = std::mem::replace(&mut state.recorded_phase, to);
+        // The caller's placement may be outdated, so a missing one is no final transition.
+        let is_certain = placement.is_some() || state.has_ended;
+        let from = if is_certain { std::mem::replace(&mut state.recorded_phase, to) } else { to };
         if from != to {
             invariant!(
                 from.may_precede(to),
