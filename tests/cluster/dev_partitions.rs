@@ -58,7 +58,7 @@ async fn commands_send_the_token_of_their_caller() {
         format!("{output:?}").contains("--level stale")
     };
     wait_until("the advice", READY_TIMEOUT, async || advises("get k").await).await;
-    assert!(!advises("flag history f").await);
+    assert!(!advises("lease list").await);
     boss.expect(0, "dev heal").await;
     dev.stop().await;
 }

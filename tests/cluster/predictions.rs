@@ -63,8 +63,9 @@ async fn check_random_layouts(seeds: std::ops::Range<u64>, range_bits: usize, sh
         let layout =
             format!("--nodes={nodes} --zones={zones} --ranges={ranges} --partitioned={side}");
         let (error, place) = worst_error(&compare(&layout, ranges).await, shares);
-        println!("{layout}: at most {:.1} points", error * 100.0);
-        wrong.extend((error > TOLERANCE).then(|| format!("{layout}: {place}")));
+        wrong.extend(
+            (error > TOLERANCE).then(|| format!("{layout}: {:.1} points: {place}", error * 100.0)),
+        );
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

@@ -159,7 +159,7 @@ pub struct WriteOptions {
     /// The time of the first attempt with `request_id`. `None` means now. Every attempt of an
     /// increment must pass the same time, or it is rejected with `REQUEST_ID_REUSED`.
     pub first_tried: Option<Timestamp>,
-    /// Sends no request ID, so a retry after a lost response may apply the write twice. At eventual
+    /// Sends no request ID, so a retry after a lost or slow response may apply the write twice. At eventual
     /// levels that can happen anyway, except for increments, which are never repeated.
     pub at_least_once: bool,
     /// For deletes only: delete the key only if it has this revision.

@@ -286,9 +286,10 @@ impl Session {
 
     /// The deadline for a replica to catch up. With `best_available`, it leaves time to serve the read anyway.
     fn catch_up_deadline(&self, deadline: Instant) -> Instant {
-        match self.best_available {
-            true => before_fallback(deadline, CATCH_UP_TIMEOUT),
-            false => deadline.min(Instant::now() + CATCH_UP_TIMEOUT),
+        if self.best_available {
+            before_fallback(deadline, CATCH_UP_TIMEOUT)
+        } else {
+            deadline.min(Instant::now() + CATCH_UP_TIMEOUT)
         }
     }
 
