@@ -21,7 +21,7 @@ use crate::node::EventualNode;
 use crate::replica::hints_step;
 use crate::replica::log_entry::Step;
 use crate::replica::trim_pause::{Comparison, ComparisonEvent};
-use quorate_proto::internal::{Fetch, FetchResults, fetch_results};
+use quorate_proto::internal::{Fetch, FetchResults, HandOver, fetch_results};
 
 /// The size at which a response to shared reads is full. The remaining keys are read on their own.
 const SHARED_FETCH_BYTES: usize = 512 << 10;
@@ -52,6 +52,21 @@ impl EventualNode {
                 tokio::spawn(async move { reply(node.handle(from, range, request).await) });
             }
         }
+    }
+
+    /// This node's ID.
+    pub fn node_id(&self) -> NodeId {
+        self.parts.host.node
+    }
+
+    /// Stores the last hints of another old copy. Call it only for a range that was recovered from this old copy.
+    pub fn take_last_hints(&self, range: RangeId, hints: HandOver, reply: ResponseCallback) {
+        let parts = self.parts.clone();
+        let take = async move {
+            let replica = parts.replicas.get_on_any_disk(range)?;
+            parts.handoff.take_hand_over(&replica, true, hints).await
+        };
+        tokio::spawn(async move { reply(response_of(take.await)) });
     }
 
     /// Handles a peer's request. Errors are returned in the response.

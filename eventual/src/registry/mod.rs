@@ -85,6 +85,11 @@ impl Replicas {
         if self.host.peers.former_disks().is_none() {
             return Err(EventualError::NotAdmitted);
         }
+        self.get_on_any_disk(range)
+    }
+
+    /// Like [`Replicas::get`], also while this node's disk is barred.
+    pub(crate) fn get_on_any_disk(&self, range: RangeId) -> Result<Arc<Replica>, EventualError> {
         if let Some(replica) = self.open.read().get(&range)
             && replica.has_inherited()
         {

@@ -552,7 +552,13 @@ impl EventualHandler for PeerRequestHandler {
     ) {
         let problem = match self.0.upgrade() {
             Some(eventual) if self.accepts(from, range, &request) => {
-                return eventual.handle_with_callback(from, range, request, respond);
+                let is_kept = || self.1.borrow().awaits_old_copy(range, eventual.node_id());
+                return match request.request {
+                    Some(Request::HandOver(hints)) if hints.is_from_old_copy && is_kept() => {
+                        eventual.take_last_hints(range, hints, respond);
+                    }
+                    _ => eventual.handle_with_callback(from, range, request, respond),
+                };
             }
             Some(_) => "the range's primaries have changed",
             None => "this node is stopping",
