@@ -226,8 +226,11 @@ mod tests {
     #[test]
     fn returning_replica_takes_no_overlay_rows_before_its_addition() {
         let is_returning = |it: &Facts| {
-            !(it.has_applied_own_addition || it.is_initial || it.has_ended)
-                && !(it.has_missed_split || it.is_outgoing)
+            !(it.has_applied_own_addition
+                || it.is_initial
+                || it.has_ended
+                || it.has_missed_split
+                || it.is_outgoing)
         };
         for facts in all_facts() {
             let permits = Phase::of(facts).permits();

@@ -96,7 +96,7 @@ async def with_asyncpg():
     await connection.close()
 
     # A pool resets each connection that it takes back, to the settings with which it connected.
-    settings = {"statement_timeout": "60000", "quorate.level": "serializable"}
+    settings = {"statement_timeout": "60000", "quorate.level": "linearizable"}
     async with asyncpg.create_pool(URL, min_size=1, max_size=1, server_settings=settings) as pool:
         try:
             await pool.execute(f"SET level = stale; SET statement_timeout = 100; {ENDLESS} SELECT count(*) FROM n")
@@ -104,7 +104,7 @@ async def with_asyncpg():
         except asyncpg.QueryCanceledError as error:
             assert "statement timeout" in str(error)
         assert await pool.fetchval("SHOW statement_timeout") == "1m"
-        assert await pool.fetchval("SHOW quorate.level") == "serializable"
+        assert await pool.fetchval("SHOW quorate.level") == "linearizable"
 
 
 def with_sqlalchemy():
