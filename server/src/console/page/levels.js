@@ -46,7 +46,7 @@ export function levels(view, { status, served, outages }) {
   const legend = [["all", "served"], ["some", "refused in some ranges"], ["none", "refused"]];
   return [
     section("Availability by level",
-      el("p", { class: "quiet" }, `Across ${counted(served.ranges, "range")} and the catalog, as seen by this node: now, and if one more node fails.`),
+      el("p", { class: "quiet" }, `Across ${counted(served.ranges, "range")} and the catalog, as seen by this node: now, and if one more node fails. Each level counts only the ranges that offer it.`),
       el("p", { class: "legend" }, legend.map(([sign, word]) => el("span", {}, el("span", { class: `sign ${sign}` }), ` ${word}`))),
       grid(view, "nodes", "If this node fails too", served.levels, nodes)),
     zones.length > 0 && section("Losing a zone",

@@ -175,7 +175,7 @@ function roleOf(observed, node) {
 function drawNode(state, node) {
   const [[x, y], role] = [position(state, node), roleOf(state.observed.at(node - 1), node)];
   const isIsolated = state.nodes.length > 1 && state.nodes.every((other) => other === node || link(state, node, other)?.blocked);
-  return toggle(`Isolate node ${node}`, `the links of node ${node}`, [[node]], isIsolated, svg("circle", { cx: x, cy: y, r: 29 }),
+  return toggle(`Isolate node ${node}`, `the links of node ${node}`, [[node]], isIsolated, svg("circle", { cx: x, cy: y, r: 29, class: role === "down" ? "down" : "up" }),
     svg("text", { x, y: role ? y - 7 : y }, node), svg("text", { x, y: y + 10, class: "role" }, role));
 }
 

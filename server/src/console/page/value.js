@@ -11,6 +11,8 @@ import { LONG_TIMEOUT_MS, messageOf, send } from "./requests.js";
 const MASK = "(secret)";
 /** Larger values are only downloaded, because a browser takes many seconds to lay them out. */
 const WHOLE_SHOWN_MAX_BYTES = 4 << 20;
+/** The same for binary values, whose hex dump has over three characters for each byte. */
+const WHOLE_BINARY_SHOWN_MAX_BYTES = 128 << 10;
 /** Deeper JSON is not indented, because the indentation would grow with the square of its size. */
 const DEPTH_MAX = 32;
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s"{}[\],:]+/g;
@@ -67,9 +69,10 @@ async function open(located) {
   try {
     const content = await whole(located);
     const value = content.length > WHOLE_SHOWN_MAX_BYTES ? undefined : storedOf(content);
+    const fits = value && (value.hex === undefined || content.length <= WHOLE_BINARY_SHOWN_MAX_BYTES);
     update(body, [
       el("p", { class: "quiet" }, `${size(located.value)}, as loaded when you opened it.`),
-      value ? el("pre", { tabindex: 0 }, value.text ?? hexLines(value.hex ?? "")) : warning("It is too large to show. Download it."),
+      fits ? el("pre", { tabindex: 0 }, value.text ?? hexLines(value.hex ?? "")) : warning("It is too large to show. Download it."),
     ]);
     buttons.prepend(el("button", { type: "button", onclick: () => save(content, located.name) }, "Download"));
   } catch (error) {
