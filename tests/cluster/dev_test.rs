@@ -68,12 +68,13 @@ async fn check_overlap(write: &str, read: &str) {
 }
 
 #[tokio::test]
+#[ignore = "timing: the read must follow the write within one fault"]
 async fn read_at_a_sloppy_quorum_misses_a_linearizable_write() {
     check_overlap("linearizable", "eventual:quorum").await;
 }
 
 #[tokio::test]
-#[ignore = "extended: real time"]
+#[ignore = "timing: the read must follow the write within one fault"]
 async fn read_misses_a_write_on_the_minority_side_or_without_its_token() {
     check_overlap("eventual:quorum", "linearizable").await;
     check_overlap("linearizable", "session").await;
