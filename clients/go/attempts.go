@@ -227,6 +227,10 @@ func (r *retryState) failed(last *failure, kept kept) (time.Duration, error) {
 		r.assignID()
 		return 0, nil
 	}
+	if !shouldRetry && r.stalled > 0 && last.effect() == EffectUnknown {
+		r.isExhausted = true // A hedge may be unable to tell the outcome of the attempt that is still in flight.
+		return 0, nil
+	}
 	if !shouldRetry || r.maybeApplied && hasIncrements(r.request) {
 		return 0, r.finalError(last, nil)
 	}

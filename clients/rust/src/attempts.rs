@@ -327,6 +327,7 @@ impl<'a> PendingRequest<'a> {
                 self.visited = visited_before; // the endpoint is not at fault
                 continue;
             }
+            let is_uncertain = failure.effect() != Effect::None;
             match self.on_failure(failure, sent, kept) {
                 RetryDecision::Retry { pause, .. } if shared.retries && self.may_retry() => {
                     if !self.pause(pause).await {
@@ -340,6 +341,8 @@ impl<'a> PendingRequest<'a> {
                     }
                 }
                 RetryDecision::ReassignId => self.reassign_id(),
+                // A hedge may be unable to tell the outcome of the attempt that is still in flight.
+                RetryDecision::GiveUp if is_uncertain => return Ending::Exhausted,
                 RetryDecision::Retry { .. } | RetryDecision::GiveUp => return Ending::GaveUp,
             }
         }

@@ -203,7 +203,8 @@ pub(crate) fn is_transient(error: &ServerError) -> bool {
 
 /// Whether the failure would be the same at any node and time.
 pub(crate) fn is_conclusive(failure: &Failure) -> bool {
-    matches!(failure, Failure::Refused(error) if !is_transient(error) && !is_node_local_error(error))
+    matches!(failure, Failure::Refused(error)
+        if !is_transient(error) && !is_node_local_error(error) && error.fate.effect != Effect::Unknown)
 }
 
 /// Whether the range has recorded a final rejection of the request ID. If so, no attempt was or

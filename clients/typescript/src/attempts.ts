@@ -224,8 +224,9 @@ export class RetryState {
       return 0;
     }
     if (this.#maybeApplied && !this.isIdempotent) throw this.#error(failure);
-    if (delay === undefined) throw this.#error(failure);
-    if (delay === 0 || delay + RETRY_MS_MIN < this.#left()) return jittered(delay);
+    // A hedge may be unable to tell the outcome of the attempt that is still in flight.
+    if (delay === undefined && effectOf(failure) !== "unknown") throw this.#error(failure);
+    if (delay !== undefined && (delay === 0 || delay + RETRY_MS_MIN < this.#left())) return jittered(delay);
     if (this.#stalled === 0) throw this.#error(failure);
     this.#isExhausted = true;
     return 0;

@@ -213,6 +213,10 @@ class RetryState:
             self._request_id = None
             self._assign_id()
             return 0.0
+        if delay is None and self._stalled and failure.effect == Effect.UNKNOWN:
+            # A hedge may be unable to tell the outcome of the attempt that is still in flight.
+            self._is_exhausted = True
+            return 0.0
         if delay is None or (self._maybe_applied and has_increments(self.request)):
             self._raise_final_error(failure)
         if delay and delay + RETRY_SECONDS_MIN >= self.left():
