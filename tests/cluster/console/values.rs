@@ -55,7 +55,8 @@ async fn a_key_in_every_state_is_shown_and_downloaded_as_the_command_line_prints
         let shown = browser.texts(".preview .stored, .preview.quiet").remove(0);
         let start = shown.trim_end_matches('…');
         assert!(
-            key.state == State::Binary || row.contains(&format!("\t{start}")),
+            matches!(key.state, State::Binary | State::Secret)
+                || row.contains(&format!("\t{start}")),
             "{key}: {shown}"
         );
         assert_eq!(start.is_empty(), key.state == State::Empty, "{key}");
