@@ -25,7 +25,7 @@ const RECORDED: &str = include_str!("recorded/compare.json");
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The window size in pixels, tall enough for the whole page.
-const WINDOW: (usize, usize) = (1160, 8000);
+const WINDOW: (usize, usize) = (1160, 12_000);
 /// The RGB colours of served and rejected calls, in the light and the dark theme.
 const DONE: [&str; 2] = ["0,114,178", "74,168,232"];
 const REFUSED: [&str; 2] = ["230,159,0", "240,178,60"];
