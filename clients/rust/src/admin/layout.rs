@@ -25,8 +25,9 @@ impl Admin {
     /// See [`ClientError`]; reason `KEYSPACE_NOT_FOUND`.
     pub async fn layout(&self, keyspace: &str) -> Result<Layout, ClientError> {
         let options = self.keyspace(keyspace).await?.and_then(|found| found.options);
+        let options = options.unwrap_or_default();
         let mut ranges = self.ranges(keyspace, false).await?;
-        let mode = options.unwrap_or_default().mode.parse::<Mode>();
+        let mode = options.mode.parse::<Mode>();
         let mode = mode.map_err(|error| FieldError::new("keyspace", error.to_string()))?;
         let buckets = BTreeSet::from_iter(ranges.iter().map(|range| range.bucket));
         let mut sizes: Option<Vec<u64>> = None;
@@ -45,12 +46,9 @@ impl Admin {
             tokio::time::sleep(SIZE_INTERVAL).await;
         }
         let sizes = sizes.filter(|sizes| sizes.iter().any(|size| *size > 0));
-        let ranges = ranges.iter().enumerate().map(|(index, range)| {
-            let voters = range.replicas.iter().filter(|replica| replica.role != "learner");
-            LayoutRange {
-                primaries: voters.map(|replica| NodeId(replica.node)).collect(),
-                weight: sizes.as_ref().map_or(1.0, |sizes| sizes[index] as f64),
-            }
+        let ranges = ranges.iter().enumerate().map(|(index, range)| LayoutRange {
+            primaries: primaries(range, options.replication as usize),
+            weight: sizes.as_ref().map_or(1.0, |sizes| sizes[index] as f64),
         });
         let ranges = ranges.collect();
         let nodes = self.status().await?.nodes.into_iter().map(|node| LayoutNode {
@@ -63,6 +61,37 @@ impl Admin {
     }
 }
 
+/// The replicas of a range, without the additional learner of a move. Other learners are members that are starting.
+fn primaries(range: &v1::RangeStatus, replication: usize) -> Vec<NodeId> {
+    let (learners, mut members): (Vec<_>, Vec<_>) =
+        range.replicas.iter().partition(|replica| replica.role == "learner");
+    let missing = replication.saturating_sub(members.len());
+    members.extend(learners.into_iter().take(missing));
+    members.iter().map(|replica| NodeId(replica.node)).collect()
+}
+
 fn size_bytes(range: &v1::RangeStatus) -> Option<u64> {
     range.replicas.iter().find_map(|replica| replica.size_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn primaries_of(roles: &[&str]) -> Vec<u64> {
+        let replica = |(node, role): (u64, &&str)| v1::ReplicaStatus {
+            node,
+            role: (*role).to_owned(),
+            ..v1::ReplicaStatus::default()
+        };
+        let replicas = (1..).zip(roles).map(replica).collect();
+        let range = v1::RangeStatus { replicas, ..v1::RangeStatus::default() };
+        primaries(&range, 3).iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn a_starting_member_is_a_primary_but_the_target_of_a_move_is_not() {
+        assert_eq!(primaries_of(&["learner", "leader", "follower"]), [2, 3, 1]);
+        assert_eq!(primaries_of(&["learner", "leader", "follower", "unreachable"]), [2, 3, 4]);
+    }
 }
