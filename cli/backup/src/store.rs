@@ -1,6 +1,8 @@
 //! An object store over a directory or bucket. Object writes are atomic.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::aws::AmazonS3ConfigKey;
@@ -16,9 +18,9 @@ use crate::BackupError;
 use crate::archive::is_backup_id;
 use crate::bucket::s3_builder;
 
-/// The attempts to create an object. `object_store` itself retries only requests that are safe to repeat. The last one
-/// is for file systems without hard links and buckets without conditional puts.
-const CREATE_MODES: [PutMode; 3] = [PutMode::Create, PutMode::Create, PutMode::Overwrite];
+/// The attempts to create an object. `object_store` itself retries only requests that are safe to repeat.
+const CREATE_ATTEMPTS: u32 = 3;
+const CREATE_RETRY_DELAY: Duration = Duration::from_millis(400);
 /// A bucket must respond within this time, and then not pause for longer.
 const SILENCE_MAX: &str = "30s";
 /// The limit for a whole transfer, in which a chunk of 8 MiB needs 40 kbit/s. A broken connection fails sooner.
@@ -43,6 +45,14 @@ fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
     Arc::new(store)
 }
 
+/// Whether an error says that conditional puts are disabled, or that a file system has no hard links.
+fn lacks_atomic_creation(error: &Error) -> bool {
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
+    let mut kinds = causes.filter_map(|it| it.downcast_ref().map(std::io::Error::kind));
+    matches!(error, Error::NotImplemented { .. })
+        || kinds.any(|kind| matches!(kind, ErrorKind::PermissionDenied | ErrorKind::Unsupported))
+}
+
 impl Store {
     /// Opens a store, with credentials from each provider's usual environment variables. If `create_dir`
     /// is set, creates a missing directory with mode 0700.
@@ -61,6 +71,13 @@ impl Store {
             std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
             path = "";
         }
+        let provider = [("gs", "GOOGLE"), ("az", "AZURE")].into_iter().find(|it| it.0 == scheme);
+        let timeout = |name: &str, default: &str| {
+            let chosen = std::env::var(format!("{}_{name}", provider.map_or("AWS", |it| it.1)));
+            let chosen = chosen.ok().filter(|it| !it.trim().is_empty());
+            chosen.as_deref().unwrap_or(default).trim().to_owned()
+        };
+        let transfer_time_max = timeout("TIMEOUT", TRANSFER_TIME_MAX);
         let connect = |silence_max: &str| {
             let (whole, read) = (ClientConfigKey::Timeout, ClientConfigKey::ReadTimeout);
             let objects = match &*scheme {
@@ -69,18 +86,18 @@ impl Store {
                         name.into_string().ok().zip(value.into_string().ok())
                     });
                     s3_builder(bucket, variables)?
-                        .with_config(AmazonS3ConfigKey::Client(whole), TRANSFER_TIME_MAX)
+                        .with_config(AmazonS3ConfigKey::Client(whole), &transfer_time_max)
                         .with_config(AmazonS3ConfigKey::Client(read), silence_max)
                         .build()
                         .map(shared)
                 }
                 "gs" => (GoogleCloudStorageBuilder::from_env().with_url(url))
-                    .with_config(GoogleConfigKey::Client(whole), TRANSFER_TIME_MAX)
+                    .with_config(GoogleConfigKey::Client(whole), &transfer_time_max)
                     .with_config(GoogleConfigKey::Client(read), silence_max)
                     .build()
                     .map(shared),
                 "az" => (MicrosoftAzureBuilder::from_env().with_url(url))
-                    .with_config(AzureConfigKey::Client(whole), TRANSFER_TIME_MAX)
+                    .with_config(AzureConfigKey::Client(whole), &transfer_time_max)
                     .with_config(AzureConfigKey::Client(read), silence_max)
                     .build()
                     .map(shared),
@@ -95,8 +112,8 @@ impl Store {
             };
             objects.map_err(BackupError::external(format!("use {url}")))
         };
-        let store = Store::new(connect(SILENCE_MAX)?, path, url);
-        Ok(Store { uploads: connect(TRANSFER_TIME_MAX)?, ..store })
+        let store = Store::new(connect(&timeout("READ_TIMEOUT", SILENCE_MAX))?, path, url);
+        Ok(Store { uploads: connect(&transfer_time_max)?, ..store })
     }
 
     /// Creates an empty store in memory.
@@ -154,18 +171,27 @@ impl Store {
     /// Like `put`, but fails with [`BackupError::ConcurrentWrite`] if a different object has the name. A
     /// store that cannot create an object atomically is checked just before the write instead.
     pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
-        let (path, mut result) = (self.path(name).await?, Ok(()));
-        for mode in CREATE_MODES {
-            let put = self.uploads.put_opts(&path, bytes.clone().into(), mode.into()).await;
-            let Err(error) = put else { return Ok(()) };
+        let (path, mut attempts) = (self.path(name).await?, 1);
+        loop {
+            let put = self.uploads.put_opts(&path, bytes.clone().into(), PutMode::Create.into());
+            let Err(error) = put.await else { return Ok(()) };
             match self.get(name).await? {
                 // The write succeeded, and only the response was lost.
                 Some(existing) if existing == bytes => return Ok(()),
                 Some(_) => return Err(BackupError::ConcurrentWrite { name: name.to_owned() }),
-                None => result = Err(self.store_error("write", name, &error)),
+                None if lacks_atomic_creation(&error) => return self.put(name, bytes).await,
+                None if attempts < CREATE_ATTEMPTS => attempts += 1,
+                None if self.url.to_ascii_lowercase().starts_with("s3://") => {
+                    return Err(BackupError::external(format!("write {}/{name}", self.url))(
+                        format!(
+                            "{error}; if the server lacks conditional puts, set AWS_CONDITIONAL_PUT=disabled"
+                        ),
+                    ));
+                }
+                None => return Err(self.store_error("write", name, &error)),
             }
+            tokio::time::sleep(CREATE_RETRY_DELAY).await;
         }
-        result
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {
@@ -196,6 +222,16 @@ mod tests {
     use object_store::memory::InMemory;
 
     use super::*;
+
+    #[test]
+    fn a_transient_failure_does_not_permit_an_overwrite() {
+        let failure = |kind: ErrorKind| Error::Generic {
+            store: "test",
+            source: Box::new(std::io::Error::from(kind)),
+        };
+        assert!(lacks_atomic_creation(&failure(ErrorKind::Unsupported)));
+        assert!(!lacks_atomic_creation(&failure(ErrorKind::ConnectionReset)));
+    }
 
     #[tokio::test]
     async fn path_is_used_as_given_unless_only_its_escaped_form_has_objects() {
