@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::{CATCH_UP_TIME, FAULT_TIME, Injector, RECONNECT_TIME, Route, remember};
-use crate::application::call::Call;
+use crate::application::call::{Call, Reply};
 use crate::application::coverage::{Aim, RunPlan};
 use crate::application::fault::{FaultKind, Trial};
 use crate::application::history::Key;
@@ -23,6 +23,8 @@ use crate::application::testbed::{Disruption, Testbed};
 const CATCH_UPS_MAX: u32 = 12;
 /// An older partition is not prolonged, so that the replica never has much to catch up on.
 const PARTITION_AGE_MAX: Duration = Duration::from_secs(4);
+/// How long a partition waits for the response to its write. Clients give up after 5 s by default.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(4);
 
 pub(super) struct Lag {
     testbed: Arc<Testbed>,
@@ -42,9 +44,9 @@ struct State {
     /// The number of partitions so far.
     partitions: u32,
     written: HashMap<Key, Writes>,
-    /// The keys whose reads are separated in this partition, and since when. A client that polls for a write must
-    /// see it at some time, even if other writes prolong the partition.
-    missed: BTreeMap<Key, Instant>,
+    /// The keys whose reads are separated in this partition, each with the time of its first read. A client that polls
+    /// for a write must see it at some time, even if other writes prolong the partition.
+    missed: BTreeMap<Key, Option<Instant>>,
 }
 
 #[derive(Clone, Copy)]
@@ -115,7 +117,7 @@ impl Lag {
             let has_other_sides = minority != *self.minority.borrow();
             if lacks_value && needs_value
                 || has_other_sides
-                || !testbed.prolong(FAULT_TIME, PARTITION_AGE_MAX).await
+                || !testbed.prolong(WRITE_TIME_MAX, PARTITION_AGE_MAX).await
             {
                 testbed.heal().await;
                 // Eventual writes have no position in the log to wait for.
@@ -124,12 +126,12 @@ impl Lag {
                 // The previous partition may have changed the leader.
                 let current = self.minority_for(call).await;
                 let minority = if current.is_empty() { minority } else { current };
-                testbed.disrupt(Disruption::Isolate(minority.clone()), FAULT_TIME).await;
+                testbed.disrupt(Disruption::Isolate(minority.clone()), WRITE_TIME_MAX).await;
                 self.minority.send_replace(minority);
                 state.partitions += 1;
                 state.missed.clear();
             }
-            state.missed.extend(aim.keys.iter().map(|key| (key.clone(), Instant::now())));
+            state.missed.extend(aim.keys.iter().map(|key| (key.clone(), None)));
         }
         for key in &aim.keys {
             let count = state.written.get(key).map_or(1, |it| it.count + 1);
@@ -142,15 +144,23 @@ impl Lag {
         is_missed
     }
 
+    /// Whether a read is separated from a write. The first such read starts the time of the fault.
     async fn misses_write(&self, call: &Call) -> bool {
-        let state = self.state.lock().await;
-        let is_missed = |named: &Key| {
+        let mut state = self.state.lock().await;
+        let (mut is_missed, mut is_first) = (false, false);
+        for named in call.keys() {
             let is_covered =
-                |key: &Key| key == named || call.is_about_prefix() && named.is_prefix_of(key);
-            let mut covered = state.missed.range(named..).take_while(|(key, _)| is_covered(key));
-            covered.any(|(_, since)| since.elapsed() < FAULT_TIME)
-        };
-        call.keys().iter().any(is_missed) && self.testbed.disruption().await.is_some()
+                |key: &Key| *key == named || call.is_about_prefix() && named.is_prefix_of(key);
+            let covered = state.missed.range_mut(&named..).take_while(|(key, _)| is_covered(key));
+            for (_, read_at) in covered {
+                is_first |= read_at.is_none();
+                is_missed |= read_at.get_or_insert_with(Instant::now).elapsed() < FAULT_TIME;
+            }
+        }
+        if is_first {
+            return self.testbed.prolong(FAULT_TIME, Duration::MAX).await;
+        }
+        is_missed && self.testbed.disruption().await.is_some()
     }
 }
 
@@ -172,6 +182,16 @@ impl Injector for Lag {
         }
         let node = self.majority_node(call).await;
         if is_affected { Route::affected(node, "majority side") } else { Route::to(node) }
+    }
+
+    async fn observe(&self, call: &Call, _reply: &Reply) {
+        // While a catch-up holds the lock, the write belongs to a partition that has ended.
+        let is_unread = |state: &State| {
+            call.keys().iter().any(|key| state.missed.get(key).is_some_and(Option::is_none))
+        };
+        if call.writes_keys() && self.state.try_lock().is_ok_and(|state| is_unread(&state)) {
+            self.testbed.prolong(FAULT_TIME, Duration::MAX).await;
+        }
     }
 
     async fn other_node(&self) -> Option<usize> {
