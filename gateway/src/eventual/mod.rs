@@ -55,9 +55,7 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) expiry: Expiry,
     /// Whether `expiry` is that of the values that the client has read with `context`.
     pub(crate) is_merge: bool,
-    pub(crate) request_id: WriteId,
-    /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
-    pub(crate) is_at_most_once: bool,
+    pub(crate) request_id: Option<&'a v1::RequestId>,
 }
 
 /// The result of an eventual write.
@@ -163,10 +161,13 @@ impl EventualPath {
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let key_ref = &write.key_ref;
-        self.causality.refuse_skewed(&write.request_id)?;
+        let id = self.causality.write_id_on_arrival(write.request_id, context)?;
+        self.causality.refuse_skewed(&id)?;
+        // A client that sends a request ID expects one application or an unknown outcome.
+        let is_at_most_once = write.request_id.is_some() && !context.is_id_generated;
         // Another coordinator would assign another dot, and a client that has seen only the first dot would
         // not replace that copy.
-        let resend_policy = if write.update.is_repeatable() && !write.is_at_most_once {
+        let resend_policy = if write.update.is_repeatable() && !is_at_most_once {
             ResendPolicy::WhenLost
         } else {
             ResendPolicy::Never
@@ -174,7 +175,7 @@ impl EventualPath {
         // After a lost response, the next coordinator gets a retry.
         let write_id = || {
             let own_retry = lost.load(Ordering::Relaxed).then(|| context.arrived.elapsed());
-            WriteId { retry_age: write.request_id.retry_age.or(own_retry), ..write.request_id }
+            WriteId { retry_age: id.retry_age.or(own_retry), ..id }
         };
         let request = || request(forwarded_request_id(&write_id()));
         let is_local = self.runs_ladder_locally(write, context);
@@ -229,16 +230,13 @@ impl EventualPath {
             seen,
             session: write.session.before_eventual_write(key_ref, context.deadline),
             sent_at,
-            prompt_until: write
-                .request_id
-                .trusted_time
-                .map(|it| it.saturating_add(CLOCK_OFFSET_MAX)),
+            prompt_until: id.trusted_time.map(|it| it.saturating_add(CLOCK_OFFSET_MAX)),
             attempt,
             expiry,
             read_at,
             timestamp: now,
             author: context.author,
-            request_id: Some((write.request_id.id, write.request_id.first_tried)),
+            request_id: Some((id.id, id.first_tried)),
             digest: context.digest,
             strong,
             rungs: rungs.collect(),
@@ -370,10 +368,7 @@ impl EventualPath {
             context: request.context.as_ref(),
             expiry,
             is_merge: is_merge(request),
-            request_id: self
-                .causality
-                .write_id_on_arrival(request.request_id.as_ref(), &context)?,
-            is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
+            request_id: request.request_id.as_ref(),
         };
         let resend = |request_id| Request::Put(v1::PutRequest { request_id, ..request.clone() });
         let respond = |written: EventualWriteResult| {
@@ -402,10 +397,7 @@ impl EventualPath {
             context: request.context.as_ref(),
             expiry: Expiry::Never,
             is_merge: false,
-            request_id: self
-                .causality
-                .write_id_on_arrival(request.request_id.as_ref(), &context)?,
-            is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
+            request_id: request.request_id.as_ref(),
         };
         let resend =
             |request_id| Request::Delete(v1::DeleteRequest { request_id, ..request.clone() });
@@ -439,10 +431,7 @@ impl EventualPath {
             context: request.context.as_ref(),
             expiry: Expiry::from_ttl(ttl),
             is_merge: false,
-            request_id: self
-                .causality
-                .write_id_on_arrival(request.request_id.as_ref(), &context)?,
-            is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
+            request_id: request.request_id.as_ref(),
         };
         let resend =
             |request_id| Request::Update(v1::UpdateRequest { request_id, ..request.clone() });

@@ -364,8 +364,7 @@ impl StrongPath {
             let lease = prepared.lease();
             prepared.attach = match known.get(&lease) {
                 Some(attach) => *attach,
-                None if is_one_range => self.attach(keyspace, write, lease).await?,
-                None => self.attach_via_home(keyspace, write, lease).await?,
+                None => self.attach(keyspace, write, lease, is_one_range).await?,
             };
             known.insert(lease, prepared.attach);
         }
@@ -383,33 +382,17 @@ impl StrongPath {
         keyspace: &KeyspaceView,
         write: &mut Write<'_>,
         lease: u64,
-    ) -> Result<LeaseAttachment, GatewayError> {
-        if lease == 0 {
-            return Ok(LeaseAttachment::default());
-        }
-        let (home, _) = keyspace.route(&LeaseId(lease).home_key());
-        if home.id == write.range.id {
-            check(keyspace, lease)?;
-            write.leases.push(LeaseId(lease));
-            return Ok(LeaseAttachment { lease, granted: 0 });
-        }
-        self.attach_via_home(keyspace, write, lease).await
-    }
-
-    /// Like `attach`, but always asks the lease's home range for the grant revision.
-    async fn attach_via_home(
-        &self,
-        keyspace: &KeyspaceView,
-        write: &mut Write<'_>,
-        lease: u64,
+        is_one_range: bool,
     ) -> Result<LeaseAttachment, GatewayError> {
         if lease == 0 {
             return Ok(LeaseAttachment::default());
         }
         check(keyspace, lease)?;
-        let id = LeaseId(lease);
-        write.leases.push(id);
-        let (home, _) = keyspace.route(&id.home_key());
+        write.leases.push(LeaseId(lease));
+        let (home, _) = keyspace.route(&LeaseId(lease).home_key());
+        if is_one_range && home.id == write.range.id {
+            return Ok(LeaseAttachment { lease, granted: 0 });
+        }
         let request = v1::LeaseShowRequest {
             keyspace: keyspace.name.clone(),
             id: lease,

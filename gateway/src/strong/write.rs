@@ -308,7 +308,7 @@ impl StrongPath {
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, consistency, id, context)?;
         write.reads_state = request.keep_ttl;
-        let attach = self.attach(keyspace, &mut write, request.lease).await?;
+        let attach = self.attach(keyspace, &mut write, request.lease, true).await?;
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
         let keeps_unseen = keeps_unseen(request.context.as_ref());
@@ -419,7 +419,7 @@ impl StrongPath {
         let id = request.request_id.as_ref();
         let mut write = self.prepare_write(keyspace, &request.key, consistency, id, context)?;
         write.reads_state = true;
-        let attach = self.attach(keyspace, &mut write, request.lease).await?;
+        let attach = self.attach(keyspace, &mut write, request.lease, true).await?;
         let operation = || {
             let (key, value) = (write.key.clone(), value.clone());
             let LogExpiry { ttl_us, expires_at } = expiry.to_log(&self.node);
