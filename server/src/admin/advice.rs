@@ -235,6 +235,7 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
     let critical_nodes = availability.critical_nodes();
     let losses = critical_nodes.iter().filter_map(|it| availability.first_level_lost_without(*it));
     let losses = Vec::from_iter(losses);
+    let noun = if refused.is_some() { "more range" } else { "range" };
     let next = match losses.iter().max_by_key(|(_, ranges)| *ranges) {
         None => "Any one node may fail.".to_owned(),
         Some((level, ranges)) => format!(
@@ -242,7 +243,7 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
             format_nodes(&critical_nodes),
             level.level,
             if losses.iter().all(|(_, other)| other == ranges) { "" } else { "up to " },
-            pluralize(*ranges, "more range")
+            pluralize(*ranges, noun)
         ),
     };
     if let Some(level) = refused {

@@ -75,7 +75,8 @@ async fn load_prefixes(request: &ConsoleRequest) -> Result<Value, Status> {
     }
     let (mut names, mut is_cut) = (BTreeSet::new(), false);
     for parent in parents {
-        let found = client.config_prefixes_under(&parent, PREFIXES_MAX).await;
+        let found =
+            client.config_prefixes_under(&parent, PREFIXES_MAX, request.config_level()).await;
         let found = found.map_err(config_error_status)?;
         is_cut |= found.len() >= PREFIXES_MAX;
         for prefix in found {

@@ -119,6 +119,7 @@ async fn load_history(request: &ConsoleRequest) -> Result<Value, Status> {
     let need = Requirement::Keys(request.keyspace.as_str().into(), keys, Permission::Read);
     request.gateway.authorizer().authorize_one(&request.principal, &need)?;
     let steps = request.client()?.key_steps(&key).map_err(config_error_status)?;
+    let steps = steps.at_level(request.config_level());
     let versions = steps.history(window.positions().end).await.map_err(config_error_status)?;
     let is_masked = request.is_masked(key.as_bytes());
     let to_json = |version: &KeyVersion| {

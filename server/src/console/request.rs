@@ -1,7 +1,7 @@
 //! A console request (its caller, keyspace and level), and helpers that build the response.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Json;
@@ -16,6 +16,7 @@ use quorate_client::{Client, ClientError, ClientOptions, InProcess};
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
+use quorate_cluster::quorum::Quorum;
 use quorate_gateway::access::Principal;
 use quorate_gateway::request::consistency::ladder_to_wire;
 use quorate_gateway::request::context::Context;
@@ -26,7 +27,7 @@ use quorate_gateway::{Gateway, GatewayError};
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request as Asked;
 use quorate_tls::Caller;
-use quorate_types::{Effect, Ladder, Mode, chain};
+use quorate_types::{Effect, Ladder, Level, Mode, chain};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -57,6 +58,8 @@ pub(super) struct ConsoleRequest {
     pub(super) values: Values,
     pub(super) context: Context,
     credentials: Credentials,
+    /// Set by the first call of [`ConsoleRequest::config_level`].
+    lacks_majority: OnceLock<bool>,
 }
 
 /// The credentials that the browser presented.
@@ -112,6 +115,7 @@ impl FromRequestParts<Gateway> for ConsoleRequest {
                 caller: parts.extensions.get().cloned(),
                 token: Principal::token_header(&parts.headers).cloned(),
             },
+            lacks_majority: OnceLock::new(),
         })
     }
 }
@@ -131,7 +135,18 @@ impl ConsoleRequest {
 
     /// Returns the configuration under the prefix in the parameter `name`.
     pub(super) fn config(&self, name: &str) -> Result<Config, Status> {
-        self.client()?.config(&self.query.text(name)).map_err(config_error_status)
+        let config = self.client()?.config(&self.query.text(name)).map_err(config_error_status)?;
+        Ok(config.at_level(self.config_level()))
+    }
+
+    /// The level of reads of steps: `stale` if this node reaches no majority of some range of the keyspace.
+    pub(super) fn config_level(&self) -> Ladder {
+        let lacks_majority = *self.lacks_majority.get_or_init(|| {
+            let (node, catalog) = (self.gateway.node(), self.gateway.node().catalog());
+            let mut ranges = catalog.keyspace(&self.keyspace).into_iter().flat_map(|it| &it.ranges);
+            ranges.any(|it| !Quorum::new(&it.replicas, |id| node.is_routable(id)).has_majority())
+        });
+        Ladder::from(if lacks_majority { Level::Stale } else { Level::Linearizable })
     }
 
     /// Authorizes and serves a request whose response has the type `A`.
@@ -190,8 +205,11 @@ impl ConsoleRequest {
     }
 
     /// Like [`respond`](Self::respond), for a page that stays useful when the cluster cannot respond. Errors other
-    /// than access errors are returned as JSON for the page to show.
-    pub(super) fn respond_inline(&self, result: Result<Value, Status>) -> Response {
+    /// than access errors are returned as JSON for the page to show. Steps that were read without a majority are marked.
+    pub(super) fn respond_inline(&self, mut result: Result<Value, Status>) -> Response {
+        if let (Ok(output), Some(true)) = (&mut result, self.lacks_majority.get()) {
+            output["is_stale"] = true.into();
+        }
         self.respond(result.or_else(|status| match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => Err(status),
             _ if self.values.is_download() => Err(status),

@@ -208,6 +208,7 @@ async fn console_renders_healthy_and_minority_cluster() {
     ];
     visit(&mut browser, &console, "healthy", &healthy);
     check_keyboard_actions(&mut browser, &console, &cluster).await;
+    cluster.wait_for_replicas("app/k").await;
     cluster.node(2).kill();
     cluster.node(3).kill();
     let minority = [
@@ -219,7 +220,9 @@ async fn console_renders_healthy_and_minority_cluster() {
         ("#/ranges", "All ranges"),
         ("#/ranges", "can be reached"),
         ("#/traffic", "Served at"),
-        ("#/config/default/app", "Prefix or setting"),
+        ("#/config", "app/"),
+        ("#/config/default/app", "Changes in step 3"),
+        ("#/config/default/app", "Read at stale through node 1, which reaches no majority"),
         ("#/flags", "Enable"),
     ];
     visit(&mut browser, &console, "alone", &minority);

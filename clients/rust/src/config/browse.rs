@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
-use quorate_types::prefix_end;
+use quorate_types::{Ladder, prefix_end};
 
 use super::error::ConfigError;
 use super::layout::ConfigPrefix;
@@ -14,7 +14,7 @@ use super::plan::Change;
 use super::step::{ChangeList, ContentChange};
 use super::store::{Config, linearizable};
 use crate::client::Client;
-use crate::options::ScanOptions;
+use crate::options::{ReadOptions, ScanOptions};
 
 /// The number of keys that a listing reads before it skips the rest of a directory.
 const KEYS_PER_SEEK: u32 = 256;
@@ -32,10 +32,10 @@ impl Client {
     ///
     /// See [`ConfigError`]. Requires permission to read the whole keyspace.
     pub async fn config_prefixes(&self, limit: usize) -> Result<Vec<ConfigPrefix>, ConfigError> {
-        self.nested_prefixes("", limit).await
+        self.nested_prefixes("", limit, &linearizable()).await
     }
 
-    /// Like [`config_prefixes`](Self::config_prefixes), for those that start with `parent`.
+    /// Like [`config_prefixes`](Self::config_prefixes), for those that start with `parent`, read at `level`.
     ///
     /// # Errors
     ///
@@ -44,10 +44,12 @@ impl Client {
         &self,
         parent: &str,
         limit: usize,
+        level: Ladder,
     ) -> Result<Vec<ConfigPrefix>, ConfigError> {
-        let mut found = self.nested_prefixes(parent, limit).await?;
+        let read = ReadOptions { ladder: Some(level.clone()), ..ReadOptions::default() };
+        let mut found = self.nested_prefixes(parent, limit, &read).await?;
         // The directory of `app/` is named `app`, and a key such as `/a/` is no valid prefix.
-        if let Ok(config) = self.config(parent)
+        if let Ok(config) = self.config(parent).map(|config| config.at_level(level))
             && !parent.is_empty()
             && config.prefix().as_str() == parent
             && config.head().await?.is_some()
@@ -62,6 +64,7 @@ impl Client {
         &self,
         parent: &str,
         limit: usize,
+        read: &ReadOptions,
     ) -> Result<Vec<ConfigPrefix>, ConfigError> {
         let mut found = Vec::new();
         let mut start = Bytes::from(format!("{CONFIG_FOLDERS}{}", escape(parent.as_bytes())));
@@ -72,7 +75,7 @@ impl Client {
                 end: end.clone(),
                 keys_only: true,
                 limit: KEYS_PER_SEEK,
-                read: linearizable(),
+                read: read.clone(),
                 ..ScanOptions::default()
             };
             let mut pages = Box::pin(self.scan_pages(next).map_ok(|page| page.entries));

@@ -74,12 +74,13 @@ async function prefixPage(view, target) {
   if ("setting" in found) return [state, await prefixes(view, target), failed];
   const changes = differences(view, "changes", found.changes, found.source);
   const mayWrite = "may_write" in status && status.may_write;
+  const isCurrent = "step" in status && status.step === found.step && status.drift.length === 0;
   return [
     state,
     found.back ? section(`Changes from rolling back to step ${found.step}`, changes,
       rollback(view, target, found.step, found.back, found.changes.page.total ?? 0, "error" in status ? undefined : status))
       : section(`Changes in step ${found.step}`, changes,
-        mayWrite && el("p", { class: "more" }, el("a", { href: `${target.link}/${found.step}/back` }, `Preview rollback to step ${found.step} …`))),
+        mayWrite && !isCurrent && el("p", { class: "more" }, el("a", { href: `${target.link}/${found.step}/back` }, `Preview rollback to step ${found.step} …`))),
     section("Steps", paged(view, "steps", found.page, found.steps.length,
       table("Steps", ["Step", "Time", "Author", "Message", "Keys"], found.steps.map((step) => el("tr", { "aria-current": step.number === found.step && "true" },
         stepCells(step, `${target.link}/${step.number}?steps=${found.page.offset ?? 0}`), el("td", { class: "number" }, step.keys))), ["Keys"]))),

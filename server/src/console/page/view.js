@@ -1,5 +1,6 @@
 // What a page gets from the loader for one refresh: its address, its requests, and its place on the screen.
 
+import { warning } from "./dom.js";
 import { fromAddress, text } from "./format.js";
 import { LONG_TIMEOUT_MS, RequestError, dataPath, sendForJson } from "./requests.js";
 
@@ -25,6 +26,8 @@ export class View {
     this.memory = memory;
     this.display = display;
     this.address = parseAddress(location.hash);
+    /** Whether the node has read any steps for this view without a majority. */
+    this.isStale = false;
   }
 
   /** A segment of the address, after the page's name. It may have any bytes. @param {number} index */
@@ -69,8 +72,9 @@ export class View {
    */
   async fetch(endpoint, parameters) {
     const source = dataPath(endpoint, parameters);
-    /** @type {Endpoints[E]} */
+    /** @type {Endpoints[E] & { is_stale?: boolean }} */
     const response = await sendForJson(source, { signal: this.signal, timeoutMs: LONG_TIMEOUT_MS });
+    this.isStale ||= response.is_stale === true;
     return { ...response, source };
   }
 
@@ -94,6 +98,6 @@ export class View {
   show(title, ...children) {
     if (this.signal.aborted) return;
     document.title = `${title} · Quorate`;
-    this.display(children);
+    this.display([this.isStale && warning(`Read at stale through node ${this.session.node}, which reaches no majority. There may be newer steps.`), children]);
   }
 }

@@ -14,6 +14,7 @@ use super::machine::{Member, Members};
 use super::staging::StagedValues;
 use super::status::{INSTANCES_MAX, is_denied};
 use super::{Instances, Rollout, RolloutSource};
+use crate::config::store::linearizable;
 use crate::config::{Config, ConfigError, ConfigPrefix, InstanceReport, Plan};
 use crate::operation::Txn;
 
@@ -119,8 +120,9 @@ impl Config {
     /// The other prefixes that contain a changed key, and may have instances.
     pub(super) async fn overlapping(&self, changed: &[Bytes]) -> Result<Vec<Config>, ConfigError> {
         let own = self.prefix.as_str();
-        let mut all =
-            BTreeSet::from_iter(self.client.nested_prefixes(own, NESTED_PREFIXES_MAX + 1).await?);
+        let mut all = BTreeSet::from_iter(
+            self.client.nested_prefixes(own, NESTED_PREFIXES_MAX + 1, &linearizable()).await?,
+        );
         if all.len() > NESTED_PREFIXES_MAX {
             return Err(ConfigError::TooLarge {
                 what: "nested prefixes",
