@@ -238,3 +238,16 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
         std::fs::remove_dir_all(to).unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_slow_sync_does_not_stall_other_tasks() {
+    let fixture = Fixture::new();
+    let file = fixture.open("file");
+    fixture.set_faults("sync-ms 2000");
+    let syncing = tokio::spawn(async move {
+        let other = tokio::spawn(async {});
+        file.sync_data().unwrap();
+        other.is_finished()
+    });
+    assert!(syncing.await.unwrap());
+}

@@ -21,6 +21,7 @@ use tracing_mutex::parkinglot::Mutex;
 
 use self::control::FaultControl;
 use self::write_buffer::WriteBuffer;
+use super::blocking::run_blocking;
 use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, RealDisk, Space, Worker, WorkerHandle};
 
 /// `EIO`, which a failing sync returns.
@@ -202,7 +203,7 @@ impl FaultDisk {
         let control = &self.shared.control;
         let faults = control.faults();
         if !faults.sync_delay.is_zero() {
-            std::thread::sleep(faults.sync_delay);
+            run_blocking(|| std::thread::sleep(faults.sync_delay));
             control.count(&control.slowed);
         }
         if faults.sync_error {
