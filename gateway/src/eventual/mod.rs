@@ -163,15 +163,11 @@ impl EventualPath {
         let key_ref = &write.key_ref;
         let id = self.causality.write_id_on_arrival(write.request_id, context)?;
         self.causality.refuse_skewed(&id)?;
-        // A client that sends a request ID expects one application or an unknown outcome.
+        // A client that sends a request ID expects one application or an unknown outcome. Another coordinator would
+        // assign another dot, and a client that has seen only the first dot would not replace that copy.
         let is_at_most_once = write.request_id.is_some() && !context.is_id_generated;
-        // Another coordinator would assign another dot, and a client that has seen only the first dot would
-        // not replace that copy.
-        let resend_policy = if write.update.is_repeatable() && !is_at_most_once {
-            ResendPolicy::WhenLost
-        } else {
-            ResendPolicy::Never
-        };
+        let may_resend = write.update.is_repeatable() && !is_at_most_once;
+        let resend_policy = if may_resend { ResendPolicy::WhenLost } else { ResendPolicy::Never };
         // After a lost response, the next coordinator gets a retry.
         let write_id = || {
             let own_retry = lost.load(Ordering::Relaxed).then(|| context.arrived.elapsed());
