@@ -41,11 +41,11 @@ fn every_ignored_test_has_a_known_reason() {
 }
 
 #[test]
-fn no_test_of_real_processes_runs_in_the_background() {
+fn extended_tests_of_real_processes_are_marked_as_such() {
     let directories = ["tests/cluster/", "tests/compat/", "tests/etcd/", "tests/netns/"];
     let files = rust_files().filter(|(path, _)| directories.iter().any(|it| path.starts_with(it)));
     report(
-        "use the reason `extended: real time`; .ci/run starves other extended tests of CPU time",
+        "use the reason `extended: real time`, by which .ci/run selects the tests of real processes",
         lines_of(files, |line| {
             line.contains("ignore = \"extended") && !line.contains("\"extended: real time\"")
         }),
