@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::{CATCH_UP_TIME, FAULT_TIME, Injector, RECONNECT_TIME, Route, remember};
-use crate::application::call::{Call, Reply};
+use crate::application::call::{Call, Reply, WriteId};
 use crate::application::coverage::{Aim, RunPlan};
 use crate::application::fault::{FaultKind, Trial};
 use crate::application::history::Key;
@@ -54,6 +54,8 @@ struct Writes {
     count: u32,
     /// The partition during which, or after which, the latest was sent.
     partition: u32,
+    /// The request ID of the latest, if it has one.
+    write_id: Option<WriteId>,
 }
 
 impl Lag {
@@ -101,6 +103,13 @@ impl Lag {
         let arrived = Instant::now();
         let (testbed, state) = (&self.testbed, &mut *self.state.lock().await);
         let earlier = Vec::from_iter(aim.keys.iter().filter_map(|key| state.written.get(key)));
+        // A client repeats a slow write. Catching up for that attempt would let the first one cross.
+        if call.write_id.is_some() && earlier.iter().any(|it| it.write_id == call.write_id) {
+            let is_missed = aim.keys.iter().any(|key| state.missed.contains_key(key));
+            if is_missed && testbed.disruption().await.is_some() {
+                return true;
+            }
+        }
         // Concurrent writes wait for each other's catch-up, which must not add up to a timeout.
         let is_wanted = aim.is_key_target
             && arrived.elapsed() < FAULT_TIME
@@ -138,7 +147,7 @@ impl Lag {
             remember(
                 &mut state.written,
                 key.clone(),
-                Writes { count, partition: state.partitions },
+                Writes { count, partition: state.partitions, write_id: call.write_id },
             );
         }
         is_missed
