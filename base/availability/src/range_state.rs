@@ -330,10 +330,10 @@ fn describe_fatal_failures(reachable: &[NodeId], required: usize) -> String {
     let Some(spare) = reachable.len().checked_sub(required) else {
         return String::new();
     };
-    let nodes: Vec<String> = reachable.iter().map(ToString::to_string).collect();
+    let nodes = Vec::from_iter(BTreeSet::from_iter(reachable).iter().map(ToString::to_string));
     match (&nodes[..], spare + 1) {
         ([only], _) => format!("node {only} fails"),
-        (_, 1) => format!("1 of nodes {} fails", nodes.join(", ")),
+        (_, 1) => format!("node {} fails", nodes.join(" or ")),
         (_, count) => format!("{count} of nodes {} fail", nodes.join(", ")),
     }
 }

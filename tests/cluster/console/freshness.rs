@@ -103,3 +103,18 @@ async fn losses_and_leaders_are_those_of_the_command_line() {
         assert_eq!(output.code, 0, "{line}: {output:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium"]
+async fn the_remedy_for_a_lost_node_works() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.node(3).kill();
+    let mut browser = open_console(cluster.node(1).http, "");
+    browser.wait_for_text("quorate node replace 3");
+    let remedies = browser.texts(".command code");
+    cluster.join_and_wait(4).await;
+    let replace = remedies.iter().find(|line| line.contains("node replace")).unwrap();
+    let output = paste(&cluster.cli(), replace, b"").await;
+    assert_eq!(output.code, 0, "{output:?}");
+    browser.wait_for_text("Any one node may fail.");
+}
