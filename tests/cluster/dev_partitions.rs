@@ -50,6 +50,7 @@ async fn commands_send_the_token_of_their_caller() {
     let boss = dev.at(1).with_token(&token);
     boss.expect(0, "auth enable").await;
     dev.expect_failure("dev partition 1", "QUORATE_ACCESS_TOKEN").await;
+    assert_eq!(boss.expect(0, "dev resume 1").await.text(), "all links are healthy");
     boss.expect(0, "dev partition 1").await;
     // Only a command that has `--level` advises it.
     let advises = async |line: &str| {

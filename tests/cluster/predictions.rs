@@ -98,6 +98,8 @@ async fn explain_predicts_outages_of_nodes_and_zones() {
         let line = format!("explain --keyspace k --output json --level eventual:quorum {flags}");
         cluster.expect(0, line.as_str()).await.json()["sides"].clone()
     };
+    let ranges = cluster.expect(0, "ranges --keyspace k --no-hash -o json").await.json();
+    assert_eq!(ranges["ranges"].as_array().unwrap().len(), 4);
     // Two nodes always have a primary, and exactly one side has the majority of each range.
     let sides = predict("--if-partitioned west").await;
     assert_eq!([&sides[0]["nodes"], &sides[1]["nodes"]], [&json!([1, 2]), &json!([3, 4])]);
@@ -108,6 +110,9 @@ async fn explain_predicts_outages_of_nodes_and_zones() {
 
     let text = cluster.expect(0, "explain some-key --keyspace k --if-down east").await.text();
     assert!(text.contains("with nodes 3, 4 down") && text.contains("eventual:one"), "{text}");
+    cluster
+        .expect_stderr(2, "explain --keyspace k --if-down 1 --level eventual:5", "needs 5 copies")
+        .await;
     cluster.expect_stderr(2, "explain --if-down north", "use 1, 2, 3, 4, east, west").await;
     cluster.expect_stderr(2, "explain --if-partitioned east,west", "no other side").await;
 }

@@ -236,6 +236,11 @@ fn client_hint(error: &ClientError) -> Option<String> {
                 .to_owned(),
         );
     }
+    if error.metadata("field") == Some("consistency.session_token") {
+        return Some(
+            "`--token FILE` keeps a session between commands; a new file starts one".to_owned(),
+        );
+    }
     // After a restore or a recovery, a longer history would not have helped.
     if error.metadata("history_start").is_some() {
         return None;

@@ -134,9 +134,17 @@ pub(super) async fn run(
         _ => CliError::file("update", &dir.join(file), error),
     };
     let read_processes = || Processes::read(dir).map_err(|error| failed(PROCESSES_FILE, error));
+    let before = read_processes()?;
+    let unchanged = DevNetwork::read(dir).map_err(|error| failed(NETWORK_FILE, error))?;
+    let problems =
+        unchanged.reload_nodes(&Vec::from_iter(before.faults.keys().copied()), token).await;
+    let is_denial = |problem: &String| problem.ends_with(TOKEN_HINT);
+    if let Some(denial) = problems.into_iter().find(is_denial) {
+        let hint = "repeat the command after `quorate login`, or with QUORATE_ACCESS_TOKEN";
+        return Err(CliError::refused(Exit::Failed, denial, hint));
+    }
     let (network, request) =
         change_network(command, dir).map_err(|error| failed(NETWORK_FILE, error))?;
-    let before = read_processes()?;
     let request =
         request.filter(|(action, _)| *action != Action::Heal || !before.faults.is_empty());
     let mut deadline = Instant::now();
@@ -151,15 +159,9 @@ pub(super) async fn run(
     let processes = read_processes()?;
     let stopped = Vec::from_iter(processes.faults.keys().copied());
     let mut problems = network.reload_nodes(&stopped, token).await;
-    let is_denied = |problems: &[String]| problems.iter().any(|it| it.ends_with(TOKEN_HINT));
-    while !problems.is_empty() && !is_denied(&problems) && Instant::now() < deadline {
+    while !problems.is_empty() && !problems.iter().any(is_denial) && Instant::now() < deadline {
         sleep(START_POLL_INTERVAL).await;
         problems = network.reload_nodes(&stopped, token).await;
-    }
-    if is_denied(&problems) {
-        let hint = "repeat the command after `quorate login`, or with QUORATE_ACCESS_TOKEN; until then, the nodes \
-                    do not apply the change";
-        return Err(CliError::refused(Exit::Failed, problems.join("; "), hint));
     }
     let json =
         json!({"links": network.links, "processes": processes.faults, "clients": network.clients});

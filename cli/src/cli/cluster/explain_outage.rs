@@ -4,7 +4,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_availability::{Layout, LayoutRange, Outage, Share, SidePrediction};
 use quorate_lab::compare::percent;
-use quorate_types::{Ladder, NodeId, Operation, served_ladder};
+use quorate_types::{Copies, Ladder, Level, NodeId, Operation, served_ladder};
 use serde_json::json;
 
 use crate::cli::error::CliError;
@@ -13,7 +13,8 @@ use crate::cli::output::table::table;
 
 const LEGEND: &str = "\
 READ, WRITE: the share of the keys for which a get or put succeeds, once new leaders are elected.
-GUARANTEED: the share for which it does so without a fallback, and at a ladder's first rung.";
+GUARANTEED: the share for which it does so without a fallback, and at a ladder's first rung.
+A side also refuses each session whose writes it lacks.";
 
 #[derive(Args, Debug)]
 pub(super) struct OutageArgs {
@@ -71,6 +72,16 @@ pub(super) async fn run(
         let check = |operation| served_ladder(layout.mode, operation, level);
         if let (Err(refusal), Err(_)) = (check(Operation::Read), check(Operation::Write)) {
             return Err(CliError::usage(refusal.to_string(), ""));
+        }
+    }
+    let copies_max = layout.ranges.iter().map(|range| range.primaries.len()).max().unwrap_or(0);
+    for rung in args.level.iter().flat_map(Ladder::rungs) {
+        if let Level::Eventual { copies: Copies::Count(count), .. } = rung.level
+            && usize::from(count) > copies_max
+        {
+            let message =
+                format!("{} needs {count} copies, but a key has {copies_max}", rung.level);
+            return Err(CliError::usage(message, "ask for fewer, or raise the replication factor"));
         }
     }
     let outage = args.outage(&layout)?;

@@ -33,7 +33,7 @@ pub(in crate::cli) enum RangeCommand {
 #[command(after_help = "Example:
   quorate keyspace create orders --mode strong
   quorate range split m --keyspace orders
-  quorate ranges --keyspace orders
+  quorate ranges --of orders
 
 Keys from KEY onwards move to a separate range. Clients are served during the split, which
 continues if this command is interrupted. `range merge` undoes it, except in mode eventual.")]

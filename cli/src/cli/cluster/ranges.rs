@@ -6,7 +6,7 @@ use quorate_transfer::display_key;
 use serde_json::{Map, Value, json};
 
 use crate::cli::error::CliError;
-use crate::cli::global::Session;
+use crate::cli::global::{ExplicitKeyspaces, Session};
 use crate::cli::output::table::table;
 use crate::value_json::put_bytes;
 
@@ -18,9 +18,11 @@ use crate::value_json::put_bytes;
 JSON output includes a hash of each replica's logical state. Replicas with the same hash_applied
 have the same hash.")]
 pub(in crate::cli) struct RangesArgs {
-    /// Show only the ranges of this keyspace
+    /// Show only the ranges of this keyspace; `--keyspace` does the same
     #[arg(long, value_name = "KEYSPACE")]
     of: Option<String>,
+    #[command(flatten)]
+    keyspaces: ExplicitKeyspaces,
     /// Hash each replica's state, which reads all its data [default: only with JSON output]
     #[arg(long)]
     hash: bool,
@@ -32,7 +34,7 @@ pub(in crate::cli) struct RangesArgs {
 pub(in crate::cli) async fn run(args: RangesArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let hash = args.hash || (output.is_json() && !args.no_hash);
-    let keyspace = args.of.as_deref().unwrap_or_default();
+    let keyspace = args.of.as_ref().or(args.keyspaces.0.last()).map_or("", String::as_str);
     let ranges = client.admin().ranges(keyspace, hash).await?;
     if output.is_json() {
         let list: Vec<Value> = ranges.iter().map(as_json).collect();

@@ -7,7 +7,7 @@ use quorate_types::{NodeId, RangeId};
 use serde_json::{Value, json};
 
 use crate::cli::error::CliError;
-use crate::cli::global::Session;
+use crate::cli::global::{ExplicitKeyspaces, Session};
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
 
@@ -22,9 +22,11 @@ pub(in crate::cli) struct RingArgs {
     /// List each range with its primaries and stand-ins instead
     #[arg(long)]
     ranges: bool,
-    /// Show only the ranges of this keyspace
+    /// Show only the ranges of this keyspace; `--keyspace` does the same
     #[arg(long, value_name = "KEYSPACE", requires = "ranges")]
     of: Option<String>,
+    #[command(flatten)]
+    keyspaces: ExplicitKeyspaces,
 }
 
 pub(in crate::cli) async fn run(args: RingArgs, session: Session) -> Result<(), CliError> {
@@ -32,7 +34,7 @@ pub(in crate::cli) async fn run(args: RingArgs, session: Session) -> Result<(), 
     let admin = client.admin();
     let shares = admin.ring().await?;
     if args.ranges {
-        let keyspace = args.of.as_deref().unwrap_or_default();
+        let keyspace = args.of.as_ref().or(args.keyspaces.0.last()).map_or("", String::as_str);
         let ranges = admin.ranges(keyspace, false).await?;
         print_ranges(&mut output, &shares, &ranges)?;
     } else {

@@ -101,9 +101,10 @@ impl Reply {
         if let Self::Served(_, level) = self { *level } else { None }
     }
 
-    /// Whether a lower rung of the ladder served the call.
+    /// Whether a lower rung of the ladder served the call, or its level reported a fallback.
     pub(super) fn has_fallen_back(&self) -> bool {
-        matches!(self, Self::Served(response, _) if response.receipt().is_some_and(|it| it.rung > 0))
+        let Self::Served(response, _) = self else { return false };
+        response.receipt().is_some_and(|it| it.rung > 0 || !it.fallback.is_empty())
     }
 
     /// The session token in its receipt; empty if there is none.

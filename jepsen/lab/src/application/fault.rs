@@ -80,7 +80,7 @@ impl FaultKind {
     pub(super) const fn obstacle(self) -> &'static str {
         match self {
             Self::Lag => "no read that accepts stale data follows a write within 1.5 s",
-            Self::SplitBrain => "no request accepts a minority with stand-ins",
+            Self::SplitBrain => "no request without a session token accepts stand-ins",
             Self::StalledHolder => "no write is under a lock that another request tries",
             Self::SlowWrites | Self::LostResponses => "the command writes nothing",
             Self::Minority | Self::Partition | Self::Kill | Self::Pause => {

@@ -168,9 +168,8 @@ impl FindingKind {
             Self::LostUpdate | Self::UnmergedSiblings => {
                 &[Probe::LinearizableWrite, Probe::EventualWrite]
             }
-            Self::MissedOwnWrite => {
-                &[Probe::SessionRead, Probe::LinearizableRead, Probe::StaleRead]
-            }
+            // The probe of a session has no token that its side lacks, so it would hide that cost.
+            Self::MissedOwnWrite => &[Probe::LinearizableRead],
             Self::StaleRead => &[Probe::LinearizableRead, Probe::StaleRead],
             Self::Refused => &[Probe::StaleRead, Probe::EventualWrite],
             Self::UnfencedWrite | Self::UnknownOutcome => &[],

@@ -143,10 +143,12 @@ impl Comparison {
         let refusals = differences(-1.0).into_iter().map(|text| format!("refusing another {text}"));
         let mut costs = Vec::from_iter(refusals);
         costs.extend(rows.iter().flat_map(|(row, _)| row.costs()));
-        let sides = rows.iter().filter(|(row, _)| row.rungs == 1).flat_map(|(row, _)| &row.sides);
+        let sides = rows.iter().flat_map(|(row, _)| &row.sides);
         let fallbacks = sides.filter_map(|side| side.settled.map(|it| it.served - it.guaranteed));
         if let Some(share) = fallbacks.reduce(f64::max).filter(|it| *it >= DIFFERENCE_MIN) {
-            costs.push(format!("a fallback for up to {} of the keys", percent(Some(share))));
+            let is_ladder = rows.iter().any(|(row, _)| row.rungs > 1);
+            let cost = if is_ladder { "a lower rung" } else { "a fallback" };
+            costs.push(format!("{cost} for up to {} of the keys", percent(Some(share))));
         }
         Some(match &costs[..] {
             [] => format!("{gained}, at no measured cost."),

@@ -286,7 +286,9 @@ impl ComparePlan {
             (TargetKind::Quorate, requested) => requested.unwrap_or(3),
         };
         if !(3..=all).contains(&replication) {
-            let message = format!("--replication {replication} must be from 3 to {nodes}");
+            let message = format!(
+                "--replication {replication} must be at least 3, and at most --nodes ({nodes})"
+            );
             return Err(LabError::refused(message, ""));
         }
         probes_for(&options.levels)?;

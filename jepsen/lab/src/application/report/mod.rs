@@ -354,7 +354,10 @@ impl Report {
         };
         let served = Vec::from_iter(kind.probes(finding.api).iter().filter_map(describe));
         (!served.is_empty()).then(|| {
-            format!("If the fault lasted, {} would serve {}.", side.name, served.join(", "))
+            let is_session = kind == FindingKind::MissedOwnWrite && finding.api != Api::Etcd;
+            let session = is_session.then_some(" A side refuses a session whose writes it lacks.");
+            let (side, served) = (&side.name, served.join(", "));
+            format!("If the fault lasted, {side} would serve {served}.{}", session.unwrap_or(""))
         })
     }
 
