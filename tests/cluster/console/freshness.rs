@@ -82,9 +82,11 @@ async fn losses_and_leaders_are_those_of_the_command_line() {
     browser.wait_for_text("network partition");
     let remedies = browser.texts(".command code");
     browser.go("ranges");
-    browser.wait_until("range without a leader", |browser| {
+    // Node 1 remains the leader of an idle range, as in `quorate ranges`.
+    browser.wait_until("ranges without a dead leader", |browser| {
         let leaders = browser.texts("td .leader");
-        !leaders.is_empty() && leaders.iter().all(|leader| leader.trim() == "none")
+        !leaders.is_empty()
+            && leaders.iter().all(|leader| ["none", "Node 1"].contains(&leader.trim()))
     });
 
     browser.go("flags");
