@@ -297,6 +297,7 @@ impl<'a> PendingRequest<'a> {
             self.visited.add(index);
             self.attempts += 1;
             self.mark_attempt(has_waited);
+            client.observer.iter().for_each(|it| it.on_attempt(&self.request));
             self.gate.begin(index, hedge_delay, endpoints.now_millis());
             self.is_sending = true;
             let failure = match self.monitored_attempt(sent, hedge_delay, stalled).await {

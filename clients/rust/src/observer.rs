@@ -37,7 +37,10 @@ pub trait Observer: Debug + Send + Sync {
     /// Called when a request, including an administrative one, has changed the cluster or may have.
     fn on_change(&self) {}
 
-    /// Called after each attempt. Returning a time drops the response: the attempt then fails after that
+    /// Called before each attempt, including one that hedges another.
+    fn on_attempt(&self, _request: &Request) {}
+
+    /// Called after an attempt whose result the request uses. Returning a time drops the response: the attempt then fails after that
     /// time, as if its connection had broken.
     fn intercept(&self, _request: &Request, _succeeded: bool) -> Option<Duration> {
         None

@@ -211,9 +211,12 @@ impl std::fmt::Debug for Attempts {
 impl Observer for Attempts {
     fn observe(&self, _: &Exchange<'_>) {}
 
+    fn on_attempt(&self, request: &quorate_client::Request) {
+        self.seen.lock().0 += u32::from(request.is_write());
+    }
+
     fn intercept(&self, request: &quorate_client::Request, succeeded: bool) -> Option<Duration> {
-        let (count, lost_ns) = &mut *self.seen.lock();
-        *count += u32::from(request.is_write());
+        let (_, lost_ns) = &mut *self.seen.lock();
         let delay = self.loss.filter(|_| request.is_write() && succeeded && lost_ns.is_none())?;
         *lost_ns = Some(self.workload.now_ns());
         Some(delay)
