@@ -291,6 +291,11 @@ pub trait Placements: Send + Sync {
         None
     }
 
+    /// The epoch of the catalog from which the placements come.
+    fn epoch(&self) -> u64 {
+        0
+    }
+
     /// Whether this node has persisted a catalog of this epoch or a later one.
     fn has_saved(&self, _epoch: u64) -> bool {
         false

@@ -53,6 +53,7 @@ mod pages;
 mod phase;
 mod planted_bugs;
 mod queries;
+mod rest;
 pub(crate) mod rows;
 mod salvage;
 mod stall;
@@ -162,6 +163,8 @@ pub(crate) struct Replica {
     has_inherited: AtomicBool,
     attempts: Arc<Attempts>,
     signals: Arc<Signals>,
+    /// See [`Replica::is_at_rest`]. Changed only under the lock.
+    is_at_rest: AtomicBool,
     /// See [`Replica::mark`]. Changed only under the lock.
     mark: AtomicU64,
     /// Whether the last read that waited for the log did so in vain. The next one then asks for log tails at once.
@@ -690,6 +693,7 @@ impl Replica {
             entries.last().is_some_and(|entry| entry.index == index),
             "record and clock change atomically: rows are applied at their step's last WAL entry"
         );
+        self.end_rest();
         self.mirror(state, &changes);
         self.table.apply(Position { term, index }, changes);
         if self.has_log() {

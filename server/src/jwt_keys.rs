@@ -41,7 +41,7 @@ pub fn watch_file(gateway: Gateway, source: JwtSource) {
     let mut last = reload(&gateway, &source, None);
     tokio::spawn(async move {
         while !gateway.is_stopping() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            quorate_timers::next_round(POLL_INTERVAL).await;
             let (gateway, source) = (gateway.clone(), source.clone());
             let reload_job = move || reload(&gateway, &source, Some(&last));
             let Ok(state) = tokio::task::spawn_blocking(reload_job).await else {

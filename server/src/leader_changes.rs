@@ -12,16 +12,18 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn count(gateway: WeakGateway) {
     let changes = metrics::counter!("quorate_leader_changes_total");
     let mut leaders = BTreeMap::new();
-    while let Some(groups) = gateway.upgrade().map(|it| it.node().groups()) {
-        metrics::gauge!("quorate_raft_groups").set(groups.len() as f64);
-        let previous = std::mem::take(&mut leaders);
-        for group in groups {
-            let before = previous.get(&group.range_id()).copied();
-            if let Some(leader) = group.leader().or(before) {
-                changes.increment(u64::from(before.is_some_and(|before| before != leader)));
-                leaders.insert(group.range_id(), leader);
-            }
+    while let Some(node) = gateway.upgrade().map(|it| it.node().clone()) {
+        let count = node.group_count();
+        metrics::gauge!("quorate_raft_groups").set(count as f64);
+        for group in node.active_groups() {
+            let Some(leader) = group.leader() else { continue };
+            let before = leaders.insert(group.range_id(), leader);
+            changes.increment(u64::from(before.is_some_and(|before| before != leader)));
         }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if leaders.len() > count {
+            leaders.retain(|range, _| node.group(*range).is_some());
+        }
+        drop(node);
+        quorate_timers::next_round(SAMPLE_INTERVAL).await;
     }
 }

@@ -65,7 +65,7 @@ async fn measure(dir: PathBuf, sender: watch::Sender<NodeLoad>) {
             metrics::gauge!("quorate_resident_memory_bytes").set(bytes);
         }
         sender.send_replace(load);
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        quorate_timers::next_round(SAMPLE_INTERVAL).await;
     }
 }
 

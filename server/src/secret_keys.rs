@@ -62,7 +62,7 @@ pub(crate) fn watch_file(gateway: Gateway, file: PathBuf) {
     tokio::spawn(async move {
         let mut previous = applied.clone();
         while !gateway.is_stopping() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            quorate_timers::next_round(POLL_INTERVAL).await;
             let path = file.clone();
             let Ok(keys) = tokio::task::spawn_blocking(move || read(&path)).await else {
                 return;
@@ -81,7 +81,7 @@ pub(crate) async fn maintain(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade().filter(|it| !it.is_stopping()) {
         gateway.keyring().maintain(Instant::now() + AGREEMENT_TIMEOUT).await;
         drop(gateway);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        quorate_timers::next_round(POLL_INTERVAL).await;
     }
 }
 

@@ -65,7 +65,7 @@ pub async fn run(gateway: WeakGateway) {
             }
         }
         drop(gateway);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        quorate_timers::next_round(POLL_INTERVAL).await;
     }
 }
 

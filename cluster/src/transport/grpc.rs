@@ -46,7 +46,7 @@ const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(400);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
 /// The receiver sends an empty frame this often, so that the dialler needs no ping while the connection works.
 /// On a slow link, a ping would wait in the socket's buffer until it times out, and all queued data would be lost.
-const EMPTY_FRAME_INTERVAL: Duration = Duration::from_millis(400);
+const EMPTY_FRAME_INTERVAL: Duration = Duration::from_millis(500);
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
@@ -537,7 +537,7 @@ impl Peer for PeerService {
             let rejection = tokio::select! {
                 ended = &mut end => Some(ended.ok()?),
                 _ = stopped.wait_for(|stopped| *stopped) => return None,
-                () = tokio::time::sleep(EMPTY_FRAME_INTERVAL), if keeps_alive => None,
+                () = quorate_timers::next_round(EMPTY_FRAME_INTERVAL), if keeps_alive => None,
             };
             Some(match rejection {
                 Some(it) => (Err(Status::new(rejection_code(it), it.to_string())), None),

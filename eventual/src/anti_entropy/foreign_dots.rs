@@ -28,8 +28,8 @@ const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
 
 impl DotCloser {
     /// Closes the foreign dots of the ranges for which this node is responsible, once for each range.
-    pub(crate) async fn close_foreign_dots(&self) {
-        for (replica, placement) in self.replicas.placed() {
+    pub(crate) async fn close_foreign_dots(&self, round: u64) {
+        for (replica, placement) in self.replicas.place(self.replicas.due(round)) {
             let range = replica.range;
             let is_due = !placement.ancestors.is_empty()
                 && replica.phase(&placement) == Phase::Serving

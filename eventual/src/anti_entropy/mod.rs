@@ -32,23 +32,29 @@ pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortH
     let (repairer, closer) = (Arc::downgrade(repairer), Arc::downgrade(closer));
     let task = tokio::spawn(async move {
         let (mut closed, mut advanced) = (Instant::now(), Instant::now());
-        loop {
+        let mut horizon_round = 0;
+        for round in 0_u64.. {
             let Some((repairer, closer)) = repairer.upgrade().zip(closer.upgrade()) else { return };
             let pause = repairer.host.options.repair_interval;
-            closer.close_overlay_gaps().await;
-            repairer.compare_all().await;
+            closer.close_overlay_gaps(round).await;
+            repairer.compare_all(round).await;
             closer.prepare_merges().await;
-            closer.close_foreign_dots().await;
+            closer.close_foreign_dots(round).await;
             if closed.elapsed() >= repairer.host.options.close_interval {
                 closer.close_all().await;
                 closed = Instant::now();
             }
             if advanced.elapsed() >= tombstones::HORIZON_INTERVAL {
-                closer.advance_horizons().await;
+                closer.advance_horizons(horizon_round).await;
+                horizon_round += 1;
                 advanced = Instant::now();
             }
             drop((repairer, closer));
-            let _ = tokio::time::timeout(pause, signals.repair.notified()).await;
+            tokio::select! {
+                biased;
+                () = signals.repair.notified() => {}
+                () = quorate_timers::next_round(pause) => {}
+            }
         }
     });
     task.abort_handle()

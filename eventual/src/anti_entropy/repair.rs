@@ -104,8 +104,8 @@ impl Repairer {
     }
 
     /// Runs one round of periodic repair.
-    pub(super) async fn compare_all(&self) {
-        for (replica, placement) in self.replicas.placed() {
+    pub(super) async fn compare_all(&self, round: u64) {
+        for (replica, placement) in self.replicas.place(self.replicas.due(round)) {
             match replica.permits(&placement).repair {
                 RepairRole::None => {}
                 RepairRole::Copy | RepairRole::Fill => self.fill(&replica, &placement).await,
@@ -159,7 +159,7 @@ impl Repairer {
     /// See [`crate::EventualNode::repair_lag`].
     pub(crate) fn repair_lag(&self) -> Duration {
         let mut lag = Duration::ZERO;
-        for (replica, placement) in self.replicas.placed() {
+        for (replica, placement) in self.replicas.place(self.replicas.busy()) {
             if !replica.has_log() && replica.permits(&placement).stores_rows {
                 let others = placement.holders.primaries.iter().filter(|it| **it != self.host.node);
                 lag = others

@@ -96,8 +96,8 @@ impl DotCloser {
     }
 
     /// Brings the clocks of this node's overlays up to their logs. Writes that only the log has carried leave gaps.
-    pub(crate) async fn close_overlay_gaps(&self) {
-        for (replica, placement) in self.replicas.placed() {
+    pub(crate) async fn close_overlay_gaps(&self, round: u64) {
+        for (replica, placement) in self.replicas.place(self.replicas.due(round)) {
             if replica.permits(&placement).stores_rows
                 && let Err(error) = self.close_rows(&replica).await
             {

@@ -42,8 +42,8 @@ impl DotCloser {
     }
 
     /// Advances the horizon of each range that has something to drop.
-    pub(super) async fn advance_horizons(&self) {
-        for (replica, placement) in self.replicas.placed() {
+    pub(super) async fn advance_horizons(&self, round: u64) {
+        for (replica, placement) in self.replicas.place(self.replicas.due(round)) {
             if placement.policy == ConflictPolicy::LastWriteWins
                 && replica.permits(&placement).leads
                 && self.host.can_reach_all(placement.holders.members())

@@ -63,7 +63,7 @@ pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
             }
             // The gauges are reset one round after the last row has gone.
             let is_idle = reported.is_empty()
-                && !absorber.replicas.including_ended().iter().any(|it| it.needs_absorption());
+                && !absorber.replicas.busy().iter().any(|it| it.needs_absorption());
             let (shared, keys_max) = (&*absorber, &AtomicUsize::new(0));
             stream::iter(replicas)
                 .for_each_concurrent(CONCURRENT_RANGES_MAX, |replica| async move {

@@ -11,6 +11,8 @@ use crate::host::Host;
 use crate::node::{Components, EventualNode};
 use crate::replica::{Phase, Replica};
 use crate::timing::ROUND_INTERVAL;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_types::causal::{ExpiryRule, KeyState};
 
@@ -24,11 +26,17 @@ const SUSPECTS_PER_ROUND: usize = 256;
 pub(super) fn start(node: &EventualNode) -> AbortHandle {
     let weak = node.downgrade();
     let task = tokio::spawn(async move {
-        let mut next_suspect = Bytes::new();
-        loop {
-            tokio::time::sleep(ROUND_INTERVAL).await;
+        let (mut next_suspect, mut epoch) = (Bytes::new(), 0);
+        for round in 0_u64.. {
+            quorate_timers::next_round(ROUND_INTERVAL).await;
             let Some(node) = weak.upgrade() else { return };
-            node.run_maintenance(&mut next_suspect).await;
+            let Components { host, replicas, .. } = &*node.parts;
+            replicas.complete_inheritances();
+            // A new catalog can end the rest of any replica.
+            let current = host.placements.epoch();
+            let is_new = std::mem::replace(&mut epoch, current) != current;
+            let due = if is_new { replicas.including_ended() } else { replicas.due(round) };
+            node.run_maintenance(due, &mut next_suspect).await;
         }
     });
     task.abort_handle()
@@ -36,17 +44,18 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
 
 impl EventualNode {
     /// Runs one round of periodic maintenance.
-    async fn run_maintenance(&self, next_suspect: &mut Bytes) {
+    async fn run_maintenance(&self, due: Vec<Arc<Replica>>, next_suspect: &mut Bytes) {
         let Components { host, transport, replicas, writer, handoff, repairer, closer, .. } =
             &*self.parts;
-        replicas.complete_inheritances();
         transport.drop_idle();
         writer.forget_decided_amounts();
         self.maintain_attempts(next_suspect);
         let mut needs_succession = false;
-        for replica in replicas.including_ended() {
+        for replica in due {
             let placement = host.placements.place(replica.range);
-            needs_succession |= replica.record_phase(placement.as_deref()) != Phase::Serving;
+            let phase = replica.record_phase(placement.as_deref());
+            needs_succession |= phase != Phase::Serving;
+            replica.update_rest(phase);
             // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
             replica.flush_if_due();
             if host.has_ended(replica.range) {

@@ -41,10 +41,11 @@ impl Replicas {
     /// Completes the inheritance of replicas that were opened before their ranges began to serve, and opens those that
     /// must be filled.
     pub(crate) fn complete_inheritances(&self) {
-        let replicas = self.including_ended().into_iter();
+        let replicas = self.busy().into_iter();
+        let mut eager = self.host.placements.eager_ranges();
+        eager.retain(|range| !self.open.read().contains_key(range));
         let waiting = replicas.filter(|replica| !replica.has_inherited() && !replica.has_ended());
-        let ranges =
-            waiting.map(|replica| replica.range).chain(self.host.placements.eager_ranges());
+        let ranges = waiting.map(|replica| replica.range).chain(eager);
         for range in ranges.filter(|range| self.host.placements.place(*range).is_some()) {
             if let Err(error) = self.get(range) {
                 tracing::debug!(%range, %error, "range is not ready on this node yet");

@@ -203,6 +203,20 @@ impl Replicas {
         self.open.read().values().cloned().collect()
     }
 
+    /// The replicas that are not at rest.
+    pub(crate) fn busy(&self) -> Vec<Arc<Replica>> {
+        self.open.read().values().filter(|it| !it.is_at_rest()).cloned().collect()
+    }
+
+    /// The replicas that a periodic task visits in this round: those that are not at rest, and some of the others.
+    pub(crate) fn due(&self, round: u64) -> Vec<Arc<Replica>> {
+        let open = self.open.read();
+        let stride = quorate_timers::stride(open.len()).into();
+        let is_due =
+            |it: &&Arc<Replica>| !it.is_at_rest() || (it.range.0 + round).is_multiple_of(stride);
+        open.values().filter(is_due).cloned().collect()
+    }
+
     /// The replicas that have inherited their ancestors' state and have not ended on this node.
     pub(crate) fn active(&self) -> Vec<Arc<Replica>> {
         let mut replicas = self.including_ended();
@@ -212,8 +226,18 @@ impl Replicas {
 
     /// The active replicas with their placements. Each is read when the iteration reaches it.
     pub(crate) fn placed(&self) -> impl Iterator<Item = (Arc<Replica>, Arc<RangePlacement>)> {
-        let replicas = self.active().into_iter();
-        replicas.filter_map(|it| self.host.placements.place(it.range).map(|placed| (it, placed)))
+        self.place(self.including_ended())
+    }
+
+    /// As [`Replicas::placed`], for some of the replicas.
+    pub(crate) fn place(
+        &self,
+        mut replicas: Vec<Arc<Replica>>,
+    ) -> impl Iterator<Item = (Arc<Replica>, Arc<RangePlacement>)> {
+        replicas.retain(|replica| replica.has_inherited() && !replica.has_ended());
+        replicas
+            .into_iter()
+            .filter_map(|it| self.host.placements.place(it.range).map(|placed| (it, placed)))
     }
 
     /// Whether this node still has a replica of any range that has ended.

@@ -486,7 +486,8 @@ impl Replica {
         let is_last = state.overlay.absorb_queue.is_empty_before(until);
         if is_last {
             let proposed_base = state.overlay.proposed_base.replace(base.clone());
-            if items.is_empty() && proposed_base.as_ref() == Some(&base) {
+            // An entry without news would only wake an idle range.
+            if items.is_empty() && (proposed_base.as_ref() == Some(&base) || base.is_empty()) {
                 return Ok(None);
             }
         } else {

@@ -37,7 +37,7 @@ pub(crate) async fn run(lifecycle: Weak<Lifecycle>) {
             );
         }
         drop(lifecycle);
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        quorate_timers::next_round(CHECK_INTERVAL).await;
     }
 }
 

@@ -12,8 +12,8 @@ use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_raft::Group;
 use quorate_raft::machine::leases::LeaseKey;
+use quorate_types::RangeId;
 use quorate_types::limits::TIMEOUT_DEFAULT;
-use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
 use crate::strong::StrongPath;
@@ -38,26 +38,19 @@ pub(crate) async fn run(strong: Weak<StrongPath>) {
     while let Some(strong) = strong.upgrade() {
         poll_leases(&strong).await;
         drop(strong);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        quorate_timers::next_round(POLL_INTERVAL).await;
     }
 }
 
 async fn poll_leases(strong: &StrongPath) {
     let catalog = strong.node().catalog();
-    let leased = catalog
-        .keyspaces()
-        .iter()
-        .filter(|keyspace| keyspace.options.mode != Mode::Eventual && !keyspace.is_closed())
-        // A merged range inherits the keys of leases that ended just before the merge.
-        .filter(
-            |keyspace| !matches!(&keyspace.ranges[..], [only] if only.lineage.ancestors.is_empty()),
-        );
     let mut queries = Vec::new();
-    for keyspace in leased {
-        for range in &keyspace.ranges {
-            if let Some(group) = strong.node().group(range.id).filter(|g| g.is_leader()) {
-                collect_queries(keyspace, &group, &mut queries);
-            }
+    for group in strong.node().active_groups().iter().filter(|group| group.is_leader()) {
+        let Some((keyspace, _)) = catalog.range(group.range_id()) else { continue };
+        // A merged range inherits the keys of leases that ended just before the merge.
+        let owns_all = matches!(&keyspace.ranges[..], [only] if only.lineage.ancestors.is_empty());
+        if !owns_all && !keyspace.is_closed() && catalog.serves(group.range_id()) {
+            collect_queries(keyspace, group, &mut queries);
         }
     }
     stream::iter(queries)

@@ -2,7 +2,7 @@
 //! The leader of a participant range asks the home range for the outcome of old reservations. The leader of a
 //! home range makes the participants finish, and then discards the decision.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -36,18 +36,15 @@ pub(crate) async fn run(strong: Weak<StrongPath>) {
         recover(&strong).await;
         strong.attempts().prune(strong.node().now());
         drop(strong);
-        tokio::time::sleep(RECOVERY_INTERVAL).await;
+        quorate_timers::next_round(RECOVERY_INTERVAL).await;
     }
 }
 
 async fn recover(strong: &StrongPath) {
+    let mut led_groups = strong.node().active_groups();
     let catalog = strong.node().catalog();
-    let multi_range = catalog.keyspaces().iter().filter(|one| one.ranges.len() > 1);
-    let ranges = multi_range.flat_map(|keyspace| &keyspace.ranges);
-    let led_groups: Vec<Arc<Group>> = ranges
-        .filter_map(|range| strong.node().group(range.id))
-        .filter(|group| group.has_transactions() && group.is_leader())
-        .collect();
+    led_groups
+        .retain(|it| it.has_transactions() && it.is_leader() && catalog.serves(it.range_id()));
     let now = strong.node().now();
     let mut queries: Vec<BoxFuture<'_, ()>> = Vec::new();
     let mut oldest = Duration::ZERO;

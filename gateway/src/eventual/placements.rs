@@ -97,6 +97,10 @@ impl Placements for CatalogPlacements {
         self.with_cache(|cache| cache.merging.clone())
     }
 
+    fn epoch(&self) -> u64 {
+        self.raft.catalog().epoch()
+    }
+
     fn has_saved(&self, epoch: u64) -> bool {
         self.raft.saved_catalog_epoch() >= epoch
     }

@@ -47,8 +47,10 @@ impl NodeHealth {
         if self.node.catalog().epoch() == 0 {
             return Err("the catalog has not been loaded yet".to_owned());
         }
-        let groups = self.node.groups();
-        let knows_leader = groups.iter().any(|group| group.leader().is_some());
+        // The other replicas are quiesced under a leader.
+        let groups = self.node.active_groups();
+        let knows_leader = groups.len() < self.node.group_count()
+            || groups.iter().any(|group| group.leader().is_some());
         if !groups.is_empty() && !knows_leader && !self.serves_through_relays() {
             return Err("no range on this node has a leader".to_owned());
         }

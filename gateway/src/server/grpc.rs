@@ -124,6 +124,6 @@ pub async fn watch_health(
             return;
         }
         drop(gateway);
-        tokio::time::sleep(HEALTH_INTERVAL).await;
+        quorate_timers::next_round(HEALTH_INTERVAL).await;
     }
 }

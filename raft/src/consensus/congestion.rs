@@ -5,10 +5,12 @@
 //! entries. The delays therefore grow with the time that requests spend in queues. They stay at their minimum
 //! on a node that keeps up, however distant the follower is, and on a node with few active groups.
 //!
+//! A follower from which nothing reads learns of a commit from the next append or heartbeat.
+//!
 //! Safety does not depend on this: a held request is the same as one that arrives late.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -63,6 +65,8 @@ pub(crate) struct Congestion {
     latency_min: AtomicU64,
     /// The last latency minus the lowest, in microseconds.
     queueing: AtomicU64,
+    /// Whether the follower's last response reported that nothing reads from it.
+    is_unread: AtomicBool,
 }
 
 impl Congestion {
@@ -72,7 +76,13 @@ impl Congestion {
             demand,
             latency_min: AtomicU64::new(u64::MAX),
             queueing: AtomicU64::new(0),
+            is_unread: AtomicBool::new(false),
         }
+    }
+
+    /// Records whether nothing reads from the follower.
+    pub(super) fn set_unread(&self, is_unread: bool) {
+        self.is_unread.store(is_unread, Ordering::Relaxed);
     }
 
     /// Records the time from sending a request to its response.
@@ -104,7 +114,7 @@ impl Congestion {
     pub(super) async fn hold_commit(self: Arc<Self>) {
         // Created before the check, so that no demand is missed.
         let raised = self.demand.raised.notified();
-        let delay = self.delay();
+        let delay = if self.is_unread.load(Ordering::Relaxed) { DELAY_MAX } else { self.delay() };
         if delay <= COMMIT_DELAY_MIN || self.demand.is_recent() {
             tokio::time::sleep(COMMIT_DELAY_MIN).await;
         } else {
@@ -133,6 +143,17 @@ mod tests {
         assert_eq!(delay(FEW_GROUPS, [1, 500]), ENTRIES_DELAY_MIN);
         assert_eq!(delay(300, [1, 11]), Duration::from_millis(40));
         assert_eq!(delay(300, [1, 500]), DELAY_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_follower_with_readers_learns_of_commits_promptly() {
+        let congestion = congestion(1, [1, 1]);
+        for (is_unread, delay) in [(true, DELAY_MAX), (false, COMMIT_DELAY_MIN)] {
+            let started = Instant::now();
+            congestion.set_unread(is_unread);
+            congestion.clone().hold_commit().await;
+            assert_eq!(started.elapsed(), delay);
+        }
     }
 
     #[tokio::test(start_paused = true)]

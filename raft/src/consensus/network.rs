@@ -316,6 +316,7 @@ impl Network {
                     let is_congested = self.congestion.is_congested();
                     self.replication.is_congested.store(is_congested, Ordering::Relaxed);
                 }
+                self.congestion.set_unread(response.is_unread);
                 let has_subscribers = response.is_followed;
                 self.has_subscribers.store(has_subscribers, Ordering::Relaxed);
                 self.replication.record_report(self.target, &response);

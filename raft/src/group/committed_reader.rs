@@ -30,6 +30,7 @@ impl Group {
     /// A reader of the state at `at`, which this replica must have applied. A version with a later revision is
     /// evaluated as of that one.
     pub fn reader(&self, policy: ConflictPolicy, at: Revision) -> CommittedReader<'_> {
+        self.readers.record();
         CommittedReader {
             group: self,
             policy,

@@ -47,6 +47,7 @@ impl Group {
     /// # Errors
     /// [`EngineError`] if the stored data cannot be read.
     pub fn committed(&self, key: &[u8]) -> Result<CommittedView, EngineError> {
+        self.readers.record();
         // Holding the lock blocks apply, so the value and the clock are consistent.
         let machine = self.shared.machine.lock();
         let table = &self.shared.table;
@@ -139,6 +140,7 @@ impl Group {
         &self,
         request: &ScanRequest,
     ) -> Result<(Vec<Bytes>, Dots, Option<Bytes>), EngineError> {
+        self.readers.record();
         let (start, end) = self.shared.table.interval();
         let (range, mut request) = (KeyInterval::new(start, end), request.clone());
         let interval =
@@ -190,6 +192,7 @@ impl Group {
 
     /// All dots that are committed for a key. Reads no stored data.
     pub fn committed_context(&self, key: &[u8]) -> Dots {
+        self.readers.record();
         let machine = self.shared.machine.lock();
         machine.causal().seen(machine.last_revision(), key)
     }

@@ -28,6 +28,7 @@ pub(crate) mod quota_claims;
 pub(crate) mod range_options;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
+pub(crate) mod readers;
 pub(crate) mod rebalance_state;
 mod replace_voter;
 pub(crate) mod report;
@@ -235,6 +236,9 @@ pub struct Group {
     pub(crate) pace: Arc<Pace>,
     /// Whether the group is quiesced: timers are off because it is idle and all replicas are caught up.
     pub(crate) quiesced: AtomicBool,
+    /// The node's ranges that its background tasks visit in every round.
+    pub(crate) active_ranges: Arc<Mutex<BTreeSet<RangeId>>>,
+    pub(crate) readers: readers::Readers,
     /// The term in which the group last quiesced. Locked while timers are switched on or off.
     pub(crate) quiesced_term: Mutex<u64>,
     /// Lease expiry timers, while this replica is the leader.
@@ -260,6 +264,7 @@ quorate_types::send_and_sync!(
     fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, refused_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
     quota_claims, backlog, opened_at, activity, overdue_wait, metrics, catalog, phase,
+    active_ranges, readers,
 );
 
 impl std::fmt::Debug for Group {
@@ -366,6 +371,7 @@ impl Group {
 
     /// Subscribes to changes of the applied position.
     pub fn watch_applied(&self) -> watch::Receiver<AppliedState> {
+        self.readers.record();
         self.shared.applied.subscribe()
     }
 
@@ -630,7 +636,7 @@ impl Group {
         predicate: impl FnMut(&AppliedState) -> bool,
         deadline: Instant,
     ) -> Result<AppliedState, ReadError> {
-        let mut watch = self.watch_applied();
+        let mut watch = self.shared.applied.subscribe();
         match tokio::time::timeout_at(deadline, watch.wait_for(predicate)).await {
             Ok(Ok(at)) => Ok(*at),
             Ok(Err(_)) => Err(ReadError::Stopped),

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_types::LeaseId;
+
 use crate::group::Group;
 
 impl Group {
@@ -44,7 +46,9 @@ impl Group {
         self.activity.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);
         let _switching = self.quiesced_term.lock();
-        self.quiesced.store(false, Ordering::Release);
+        if self.quiesced.swap(false, Ordering::Release) {
+            self.active_ranges.lock().insert(self.range);
+        }
         self.raft.runtime_config().tick(true);
     }
 
@@ -52,6 +56,16 @@ impl Group {
     pub(crate) fn update_election_timer(&self) {
         let _switching = self.quiesced_term.lock();
         self.raft.runtime_config().elect(!self.is_quiesced());
+    }
+
+    /// Whether the background tasks have work for this replica even while it is quiesced.
+    pub(crate) fn has_pending_work(&self) -> bool {
+        if self.table().memory_bytes() > 0 || self.has_transactions() {
+            return true;
+        }
+        let (is_leader, machine) = (self.is_leader(), self.shared.machine.lock());
+        let has_leases = !machine.leases().all_from(LeaseId(0), 1).is_empty();
+        is_leader && (has_leases || machine.expiry().next().is_some())
     }
 
     /// Quiesces the group under the leader of `term`.

@@ -91,7 +91,7 @@ impl Inner {
         let mut passes: BTreeMap<RangeId, Pass> = BTreeMap::new();
         let mut last = RangeId(0);
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            quorate_timers::next_round(CHECK_INTERVAL).await;
             let led = self.groups.all().into_iter().filter(|g| g.is_leader());
             let led: BTreeMap<RangeId, Arc<Group>> = led.map(|g| (g.range, g)).collect();
             // Drop the state of ranges that are no longer led here. Their new leaders run their own checks.
@@ -109,6 +109,7 @@ impl Inner {
             // Round robin: the first range after `last`, wrapping around.
             due.sort_by_key(|(range, _)| (**range <= last, **range));
             let Some((range, pass)) = due.into_iter().next() else {
+                tokio::time::sleep(CHECK_INTERVAL * (self.stride() - 1)).await;
                 continue;
             };
             last = *range;

@@ -90,7 +90,7 @@ impl Inner {
     pub(crate) async fn watch_disk(self: Arc<Self>) {
         let (mut detector, mut flushes) = (Detector::default(), FlushDetector::default());
         loop {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            quorate_timers::next_round(HEARTBEAT_INTERVAL).await;
             let mut progress = self.log.progress();
             // The sync of a seal completes no batch, but a write may have to wait for it.
             progress.completed += self.log.stats().syncs;

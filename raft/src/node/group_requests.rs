@@ -6,7 +6,7 @@ use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
-use quorate_types::Revision;
+use quorate_types::{RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::consensus::network::{
@@ -51,6 +51,7 @@ pub(super) async fn serve_append(append: QueuedAppend) -> (Class, u64, u64, Body
     let body = match append_from_wire(append.request) {
         Ok(request) => match append.group.raft.append_entries(request).await {
             Ok(response) => Body::AppendResponse(wire::AppendResponse {
+                is_unread: range != RangeId::META.0 && !append.group.readers.are_expected(),
                 is_followed: append.group.has_subscribers(),
                 memory_percent: append.group.backlog.memory_percent(),
                 unflushed_bytes: append.group.table().memory_bytes() as u64,

@@ -1,11 +1,12 @@
 //! The replicas that are open on a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_types::RangeId;
 use tokio::sync::Notify;
-use tracing_mutex::parkinglot::RwLock;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 use crate::group::Group;
 
@@ -14,6 +15,8 @@ use crate::group::Group;
 pub(crate) struct Groups {
     by_range: RwLock<BTreeMap<RangeId, Arc<Group>>>,
     opened: Notify,
+    /// The ranges of [`Groups::active`]. A group adds its own when it wakes.
+    pub(crate) active_ranges: Arc<Mutex<BTreeSet<RangeId>>>,
 }
 
 impl Groups {
@@ -41,8 +44,30 @@ impl Groups {
         wanted.map(|(_, group)| group.clone()).collect()
     }
 
+    /// The replicas that are awake or have pending work, and some that recently were, ordered by range ID.
+    pub(crate) fn active(&self) -> Vec<Arc<Group>> {
+        let ranges = Vec::from_iter(self.active_ranges.lock().iter().copied());
+        let groups = self.by_range.read();
+        ranges.iter().filter_map(|range| groups.get(range).cloned()).collect()
+    }
+
+    /// Adds a replica to [`Groups::active`] or removes it, according to its state.
+    pub(crate) fn update_active(&self, group: &Group) {
+        let (activity, has_work) =
+            (group.activity.load(Ordering::SeqCst), group.has_pending_work());
+        let mut active = self.active_ranges.lock();
+        // A group that wakes after this check adds itself afterwards.
+        if has_work || !group.is_quiesced() || activity != group.activity.load(Ordering::SeqCst) {
+            active.insert(group.range);
+        } else {
+            active.remove(&group.range);
+        }
+    }
+
     pub(crate) fn insert(&self, group: Arc<Group>) {
-        self.by_range.write().insert(group.range, group);
+        let range = group.range;
+        self.by_range.write().insert(range, group);
+        self.active_ranges.lock().insert(range);
         self.opened.notify_waiters();
     }
 
@@ -59,6 +84,7 @@ impl Groups {
     }
 
     pub(crate) fn remove(&self, range: RangeId) -> Option<Arc<Group>> {
+        self.active_ranges.lock().remove(&range);
         self.by_range.write().remove(&range)
     }
 

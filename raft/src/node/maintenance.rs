@@ -35,8 +35,8 @@ const COLLECT_STEP_MICROSECONDS: u64 = 10_000_000;
 /// On a node with more groups than this, far groups quiesce too. Their heartbeats would keep the node so busy
 /// that nearby peers look far, and no group would ever quiesce.
 const TICKING_GROUPS_MAX: usize = 128;
-/// Scans of all groups slow down by one interval for every this many groups.
-const GROUPS_PER_STRIDE: usize = 1_000;
+/// How often the size of all logs is checked in the time that maintenance takes to visit each idle group.
+const LOG_CHECKS_PER_STRIDE: u64 = 3;
 
 /// The state that maintenance keeps per group between rounds.
 #[derive(Debug)]
@@ -83,7 +83,8 @@ impl Inner {
                 self.track_missed_heartbeats(peer, missed_heartbeats.entry(peer).or_default());
             }
             // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
-            let awake = self.groups.matching(|_, group| !group.is_quiesced());
+            let mut awake = self.groups.active();
+            awake.retain(|group| !group.is_quiesced());
             self.peers.sync_times().record(self.node, self.log.last_sync_time());
             self.peers.update_paces(&awake);
             self.check_health(&awake);
@@ -94,7 +95,7 @@ impl Inner {
             }
             heartbeats += 1;
             self.peers.announce_own_heartbeat();
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            quorate_timers::next_round(HEARTBEAT_INTERVAL).await;
         }
     }
 
@@ -114,26 +115,34 @@ impl Inner {
         }
     }
 
-    /// The factor by which scans of all groups are slowed on a node with many groups.
+    /// The number of rounds in which a background task visits each idle group once.
     pub(crate) fn stride(&self) -> u32 {
-        u32::try_from(1 + self.groups.count() / GROUPS_PER_STRIDE).unwrap_or(u32::MAX)
+        quorate_timers::stride(self.groups.count())
     }
 
     async fn maintenance(self: Arc<Self>) {
         let mut activity: BTreeMap<RangeId, GroupActivity> = BTreeMap::new();
+        let mut log_size = LogSize::Acceptable;
         for round in 0_u64.. {
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            quorate_timers::next_round(MAINTENANCE_INTERVAL).await;
             let stride = u64::from(self.stride());
-            let due = self.groups.matching(|range, group| {
-                (range.0 + round).is_multiple_of(stride)
-                    || !group.is_quiesced()
-                    || activity.get(&range).is_some_and(|activity| activity.quiesce.is_some())
-            });
-            let log_size = self.log_size();
+            let mut due = self.groups.matching(|it, _| (it.0 + round).is_multiple_of(stride));
+            due.extend(self.groups.active());
+            due.sort_by_key(|group| group.range);
+            due.dedup_by_key(|group| group.range);
+            // This visits the log of every group.
+            if round.is_multiple_of(stride.div_ceil(LOG_CHECKS_PER_STRIDE)) {
+                log_size = self.log_size();
+            }
             for group in due {
                 self.maintain_group(&group, &mut activity, log_size).await;
+                if activity.get(&group.range).is_none_or(|it| it.quiesce.is_none()) {
+                    self.groups.update_active(&group);
+                }
             }
-            activity.retain(|range, _| self.groups.contains(*range));
+            if round.is_multiple_of(stride) {
+                activity.retain(|range, _| self.groups.contains(*range));
+            }
         }
     }
 
@@ -142,13 +151,12 @@ impl Inner {
     async fn lease_loop(self: Arc<Self>) {
         let mut expiry = ExpiryTasks::default();
         for round in 0_u64.. {
-            tokio::time::sleep(LEASE_INTERVAL).await;
-            let check_all = round.is_multiple_of(self.stride().into());
-            if check_all {
+            quorate_timers::next_round(LEASE_INTERVAL).await;
+            let groups = self.groups.active();
+            if round.is_multiple_of(self.stride().into()) {
                 self.detect_failed_groups();
                 expiry.retain(|range| self.groups.contains(range));
             }
-            let groups = self.groups.matching(|_, group| check_all || !group.is_quiesced());
             let catalog = self.catalog.current();
             for group in groups.iter().filter(|group| group.phase().permits().leads) {
                 expiry.start(&self, group);

@@ -422,6 +422,17 @@ impl RaftNode {
         self.inner.groups.all()
     }
 
+    /// The local replicas, without most of those that are quiesced and have no pending work. Only these can have a
+    /// new leader, an open transaction or, as leaders, a lease.
+    pub fn active_groups(&self) -> Vec<Arc<Group>> {
+        self.inner.groups.active()
+    }
+
+    /// The number of local replicas.
+    pub fn group_count(&self) -> usize {
+        self.inner.groups.count()
+    }
+
     /// Applies backpressure to a write that bypasses the Raft log, while memory fills faster than it is
     /// flushed. `bytes` is the size of its keys and values. Waits at most until `deadline`.
     ///
@@ -725,6 +736,8 @@ impl Inner {
             refused_term: AtomicU64::new(0),
             pace,
             quiesced: AtomicBool::new(false),
+            active_ranges: self.groups.active_ranges.clone(),
+            readers: Default::default(),
             quiesced_term: Mutex::new(0),
             lease_timer: Mutex::new(LeaseTimer::default()),
             renewals: Renewals::default(),

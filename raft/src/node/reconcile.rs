@@ -18,6 +18,10 @@ use crate::node::rebalance::LastChecks;
 use crate::node::{Inner, StartError};
 
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause between two rounds grows by one interval with this many groups, and, up to the stride of idle groups,
+/// with this many rounds under one catalog.
+const GROUPS_PER_SLOWDOWN: usize = 1_000;
+const ROUNDS_PER_SLOWDOWN: u32 = 2;
 /// Enough to hear of a newer catalog in a heartbeat, fetch it, and save it.
 const CATALOG_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -194,7 +198,7 @@ impl Inner {
                     true
                 }
             };
-            loop {
+            for round in 0.. {
                 if let Err(error) = self.reopen_voters_without_members(&view).await {
                     tracing::error!(error = %chain(&error), "failed to reopen a new replica");
                     break;
@@ -204,13 +208,16 @@ impl Inner {
                 self.rebalancer.run_round(&view, &mut last_checks).await;
                 self.apply_options(&view).await;
                 self.advance_to_history_start(&view).await;
-                match tokio::time::timeout(SUPERVISE_INTERVAL * self.stride(), watch.changed())
-                    .await
-                {
-                    Ok(Ok(())) => break,
-                    Ok(Err(_)) => return,
-                    Err(_) if is_behind => break,
-                    Err(_) => {}
+                // Most work follows a change of the catalog.
+                let fastest = u32::try_from(self.groups.count() / GROUPS_PER_SLOWDOWN).unwrap_or(0);
+                let stride = self.stride().min(1 + fastest.max(round / ROUNDS_PER_SLOWDOWN));
+                tokio::select! {
+                    biased;
+                    changed = watch.changed() => if changed.is_ok() { break } else { return },
+                    () = quorate_timers::next_round(SUPERVISE_INTERVAL * stride) => {}
+                }
+                if is_behind {
+                    break;
                 }
             }
         }

@@ -139,7 +139,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
         }
         while tasks.try_join_next().is_some() {}
         drop(gateway);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        quorate_timers::next_round(POLL_INTERVAL).await;
     }
 }
 

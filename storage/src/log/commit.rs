@@ -144,7 +144,7 @@ impl Committer {
 
     /// Writes the next batch if one is due.
     fn gather(&mut self) -> Result<NextStep, LogError> {
-        let status = self.shared.queue.take(&mut self.taken);
+        let status = self.shared.queue.take(&mut self.taken, self.unsealed);
         if let Some(left) = self.acknowledge_early(status.closing) {
             return Ok(NextStep::WaitTimeout(left));
         }
@@ -184,6 +184,8 @@ impl Committer {
             self.write_seal()?;
             self.sync()?;
             self.unsealed = false;
+            // The queue must learn that the timer has ended.
+            return Ok(NextStep::Again);
         }
         if status.closing {
             self.stopped = true;
@@ -250,6 +252,8 @@ impl Committer {
     fn start_batch(&mut self) {
         self.written.clear();
         self.buffer.clear();
+        // One large entry must not keep its memory.
+        self.buffer.shrink_to(2 * self.shared.options.batch_bytes_max as usize);
         self.buffer.resize(BATCH_HEADER_BYTES, 0);
     }
 

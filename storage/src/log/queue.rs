@@ -85,6 +85,8 @@ struct Inner {
     lazy: BTreeMap<u64, (Arc<Group>, Option<LogId>)>,
     /// Whether `lazy` has become non-empty since the worker last checked.
     lazy_is_new: bool,
+    /// Whether the worker takes another step within the delay of such writes, without being woken.
+    has_timer: bool,
     /// Total size of all unsynced items, including those that the worker has taken.
     bytes: u64,
     /// Number of acknowledged batches.
@@ -151,7 +153,7 @@ impl Queue {
             // Safe to drop: no caller waits for this write.
             return;
         }
-        let is_first = inner.lazy.is_empty();
+        let is_first = inner.lazy.is_empty() && !inner.has_timer;
         inner.lazy_is_new |= is_first;
         inner.lazy.insert(group.id, (Arc::clone(group), committed));
         drop(inner);
@@ -161,9 +163,11 @@ impl Queue {
         }
     }
 
-    /// Moves all requests except the deferred writes to the end of `into`.
-    pub(super) fn take(&self, into: &mut VecDeque<Item>) -> QueueStatus {
+    /// Moves all requests except the deferred writes to the end of `into`. If the worker `has_timer`, a deferred
+    /// write does not wake it.
+    pub(super) fn take(&self, into: &mut VecDeque<Item>, has_timer: bool) -> QueueStatus {
         let mut inner = self.inner.lock();
+        inner.has_timer = has_timer;
         into.append(&mut inner.items);
         QueueStatus {
             has_lazy: !inner.lazy.is_empty(),

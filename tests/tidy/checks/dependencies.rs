@@ -5,22 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 27] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 28] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
     ("quorate-platform", &[]),
+    ("quorate-timers", &[]),
     ("quorate-documents", &[]),
     ("quorate-schema", &["quorate-types", "quorate-documents"]),
     ("quorate-availability", &["quorate-types"]),
     ("quorate-proto", &["quorate-types"]),
     ("quorate-storage", &["quorate-platform", "quorate-types"]),
     ("quorate-tls", &["quorate-types"]),
-    ("quorate-cluster", &["quorate-types", "quorate-proto", "quorate-tls"]),
-    ("quorate-raft", &["quorate-types", "quorate-proto", "quorate-storage", "quorate-cluster"]),
-    ("quorate-eventual", &["quorate-types", "quorate-proto", "quorate-storage"]),
+    ("quorate-cluster", &["quorate-timers", "quorate-types", "quorate-proto", "quorate-tls"]),
+    (
+        "quorate-raft",
+        &["quorate-timers", "quorate-types", "quorate-proto", "quorate-storage", "quorate-cluster"],
+    ),
+    ("quorate-eventual", &["quorate-timers", "quorate-types", "quorate-proto", "quorate-storage"]),
     (
         "quorate-gateway",
         &[
+            "quorate-timers",
             "quorate-availability",
             "quorate-types",
             "quorate-documents",
@@ -48,6 +53,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 27] = [
     (
         "quorate-server",
         &[
+            "quorate-timers",
             "quorate-availability",
             "quorate-platform",
             "quorate-types",
@@ -135,6 +141,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 27] = [
     (
         "quorate",
         &[
+            "quorate-timers",
             "quorate-availability",
             "quorate-platform",
             "quorate-allocator",

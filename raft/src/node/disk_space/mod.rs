@@ -106,7 +106,7 @@ impl Inner {
                 self.update_space_gauges();
             }
             self.update_space_gate();
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            quorate_timers::next_round(HEARTBEAT_INTERVAL).await;
         }
     }
 

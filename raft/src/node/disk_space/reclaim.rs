@@ -34,7 +34,7 @@ impl Inner {
         let mut reclaimed_at = Instant::now();
         let (mut quiet_at, mut written_before) = (Instant::now() + QUIET_PERIOD, 0);
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            quorate_timers::next_round(CHECK_INTERVAL).await;
             let (now, written) = (Instant::now(), self.log.stats().bytes_written);
             if self.disk_space.has_defragmented.swap(false, Ordering::Relaxed) {
                 (quiet_at, written_before) = (now, written);
