@@ -3,6 +3,8 @@
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
 //! instead of vector clocks.
 
+use std::ops::ControlFlow;
+
 use quorate_proto::internal::Store;
 use quorate_types::causal::Update;
 use quorate_types::planted::{Bug, is_planted};
@@ -11,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::read::ReadRequest;
 use crate::coordinator::write::local::{Durability, LocalWriter, decode_all};
+use crate::coordinator::write::log_wait::LogWait;
 use crate::coordinator::write::overlap::CollectedState;
 use crate::coordinator::write::replicate::{Replication, StoredWrite, Waiter};
 use crate::coordinator::write::rungs::{FeasibleRung, LogResult, MetRung, StrongOutcome};
@@ -89,6 +92,10 @@ impl LocalWriter<'_> {
     ) -> Result<(MetRung, Acks), EventualError> {
         let distances = targets.primaries.iter().map(|node| self.writer.host.peers.distance(*node));
         let farthest = distances.max().unwrap_or_default();
+        let has_failed = collected.is_behind_log && !self.replica.log_latency.is_alive();
+        if copy.log == LogResult::Unknown && !has_failed && self.prefers_log(rungs) {
+            copy.log = Box::pin(self.commit_first(&copy.applied, rungs)).await?;
+        }
         let waiter = self.replicate(copy, targets, rungs);
         let met = match copy.strong.met_rung {
             Some((index, _)) => MetRung { index, fallback: None, is_committed: true },
@@ -105,6 +112,35 @@ impl LocalWriter<'_> {
             Box::pin(self.add_committed_siblings(copy)).await;
         }
         Ok((met, tally))
+    }
+
+    /// Whether it is a put or delete whose only level is a majority of a healthy `mixed` range.
+    fn prefers_log(&self, rungs: &[FeasibleRung]) -> bool {
+        let LocalWriter { writer, request, placement, .. } = *self;
+        matches!(rungs, [only] if !only.memory && placement.is_log_majority(only.copies))
+            && request.strong.is_empty()
+            && matches!(request.update, Update::Put(_) | Update::Delete)
+            && self.is_primary
+            && placement.is_log_first()
+            && writer.host.options.log_first
+            && writer.logs.is_reachable(request.range, placement)
+    }
+
+    /// Commits a write before it is replicated, so that it leaves the overlay marks alone. It is a retry whose earlier
+    /// attempt is known, a write whose read has timed out, or a blind write that has had to read after all.
+    async fn commit_first(
+        &self,
+        applied: &AppliedWrite,
+        rungs: &[FeasibleRung],
+    ) -> Result<LogResult, EventualError> {
+        let mut log_wait = LogWait::new(self, rungs);
+        loop {
+            let commit = self.writer.logs.commit_stored(self.request, applied, log_wait.until);
+            let commit = async { commit.await.then_some(LogResult::Committed) };
+            if let ControlFlow::Break(log) = log_wait.run(commit).await? {
+                return Ok(log.unwrap_or(LogResult::Unavailable));
+            }
+        }
     }
 
     /// Sends the write to the other holders.

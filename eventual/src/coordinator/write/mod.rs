@@ -9,6 +9,7 @@ mod blind;
 mod dynamo;
 mod folds;
 mod local;
+mod log_wait;
 mod logged;
 mod overlap;
 mod planning;

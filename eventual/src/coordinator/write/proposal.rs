@@ -3,7 +3,9 @@
 //! Not here: how the log applies an attempt (`quorate_types::causal`), and its expiry (`mixed::leader_clocks`).
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
+use futures::FutureExt;
 use quorate_proto::internal::{Command, LadderOutcome, command::Operation};
 use quorate_proto::{changes, internal as wire};
 use quorate_types::causal::{Dots, Update};
@@ -11,6 +13,7 @@ use quorate_types::{NodeId, Revision, probe};
 use tokio::time::Instant;
 
 use crate::coordinator::write::local::LocalWriter;
+use crate::coordinator::write::log_wait::LogWait;
 use crate::coordinator::write::rungs::{FeasibleRung, StrongOutcome};
 use crate::error::EventualError;
 use crate::mixed::LogAttempt;
@@ -60,20 +63,20 @@ impl LocalWriter<'_> {
         strong: &mut StrongOutcome,
     ) -> Result<LadderOutcome, EventualError> {
         let LocalWriter { writer, request, placement, .. } = *self;
-        let Some(rung) = rungs.first().filter(|_| request.strong.is_empty()) else {
+        if rungs.is_empty() || !request.strong.is_empty() {
             return self.try_rungs(&applied.record, strong).await;
-        };
-        // Half of the time is left for the Dynamo path, or a quarter while the log is responding slowly.
-        let (now, latency) = (Instant::now(), &self.replica.log_latency);
-        let remaining = rung.deadline - now;
-        let usual = writer.host.step_timeout_max(placement).min(remaining / 2);
-        let deadline = now + latency.timeout(usual).min(remaining * 3 / 4);
-        let attempt =
+        }
+        let mut attempt =
             LogAttempt { is_blind: needs_marks, ..self.log_attempt(&applied.record, true) };
-        let asked = writer.logs.attempt(request.range, placement, &attempt, deadline);
-        let outcome = writer.logs.while_reachable(request.range, asked).await.and_then(Result::ok);
-        latency.record(now.elapsed(), outcome.is_some());
-        Ok(outcome.unwrap_or_default())
+        let mut log_wait = LogWait::new(self, rungs);
+        loop {
+            let asked = writer.logs.attempt(request.range, placement, &attempt, log_wait.until);
+            if let ControlFlow::Break(outcome) = log_wait.run(asked.map(Result::ok)).await? {
+                return Ok(outcome.unwrap_or_default());
+            }
+            // The log may still commit the earlier entry.
+            attempt.is_blind = false;
+        }
     }
 
     /// Tries each strong rung until its deadline. Returns the default outcome if the log did not respond.

@@ -189,7 +189,8 @@ async fn wait_for_rung<'a>(
                 biased;
                 () = waiter.changed() => {}
                 () = tokio::time::sleep_until(rung.deadline) => {
-                    if !waiter.count_own_hint() {
+                    waiter.count_own_hint();
+                    if waiter.count(rung.copies, rung.strict) < rung.required {
                         break;
                     }
                 }

@@ -127,6 +127,73 @@ fn the_log_serves_quorums_again_once_it_has_the_fallback_writes() {
     });
 }
 
+/// The marks of all primaries, of which `u64::MAX` makes every quorum put of the range read first.
+fn overlay_marks(keyspace: &Keyspace<'_>) -> [u64; 3] {
+    let (world, [near, far]) = (keyspace.world, keyspace.followers);
+    let range = world.range_of(&keyspace.name, "k");
+    [keyspace.leader, near, far].map(|at| world.eventual_stores[at].overlay_mark(range))
+}
+
+#[test]
+fn a_quorum_put_waits_for_a_log_that_commits_other_writes() {
+    with_cluster(55, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let node = keyspace.followers[0];
+        keyspace.write(node, "k", put("old"), QUORUM).await;
+        world.network.lose_matching(node_id(keyspace.leader), is_eventual, SETTLE / 30);
+        let others = async {
+            for _ in 0..40 {
+                keyspace.write(keyspace.leader, "other", put("v"), LINEARIZABLE).await;
+                assert!(!overlay_marks(&keyspace).contains(&u64::MAX));
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let (written, ()) = tokio::join!(keyspace.write(node, "k", put("new"), QUORUM), others);
+        assert_eq!(written.receipt.fallback, "");
+        assert_eq!(keyspace.settled("k").await, ["new"]);
+    });
+}
+
+#[test]
+fn a_quorum_put_falls_back_only_once_its_proposal_has_expired() {
+    check(Bug::AttemptAfterFallback, &["later"], async |keyspace| {
+        let node = keyspace.followers[0];
+        // A slow response makes the next proposal valid for longer than it takes to detect a failure.
+        for (millis, value) in [(0, "a"), (100, "b"), (200, "c"), (300, "d"), (400, "e")] {
+            keyspace.delay(node, keyspace.leader, millis);
+            assert_eq!(keyspace.write(node, "k", put(value), QUORUM).await.receipt.fallback, "");
+        }
+        // The put reads its key within 400 ms, and its proposal is then delayed.
+        let fault = async {
+            sleep(Duration::from_millis(200)).await;
+            keyspace.delay(node, keyspace.leader, 1_400);
+            sleep(Duration::from_millis(250)).await;
+            keyspace.world.network.block(node_id(keyspace.leader), node_id(node));
+        };
+        tokio::join!(keyspace.write(node, "k", put("delayed"), STRICT), fault);
+        keyspace.write(keyspace.leader, "k", put("later"), LINEARIZABLE).await;
+        keyspace.delay(node, keyspace.leader, 1);
+        let mut values = keyspace.settled("k").await;
+        values.retain(|value| value == "later");
+        values
+    });
+}
+
+#[test]
+fn the_retry_of_a_committed_quorum_put_raises_no_mark() {
+    with_cluster(56, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let (id, [near, far]) = (keyspace.new_id(), keyspace.followers);
+        for (node, age_us) in [(near, 0), (near, 1_000), (far, 2_000)] {
+            let id = v1::RequestId { retry_age_us: Some(age_us), ..id };
+            let written = keyspace.send(node, "k", put("v"), QUORUM, id).await.unwrap();
+            assert_eq!(written.receipt.fallback, "");
+            assert!(!overlay_marks(&keyspace).contains(&u64::MAX), "at node {node}");
+        }
+        assert_eq!(keyspace.settled("k").await, ["v"]);
+    });
+}
+
 #[test]
 fn a_coordinator_shows_its_write_before_it_has_applied_it() {
     with_cluster(53, async |world| {
