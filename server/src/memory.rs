@@ -18,6 +18,11 @@ pub struct MemoryBudgets {
 }
 
 impl MemoryBudgets {
+    /// The most bytes of keys and values in one request. A leader holds up to eight copies of them at a time.
+    pub(crate) fn request_max_bytes(&self) -> usize {
+        self.limit.bytes(Budget::Requests) / 2
+    }
+
     /// The budgets for a limit, by default that of the process's control group.
     pub fn new(limit_bytes: Option<u64>) -> MemoryBudgets {
         let bytes = limit_bytes.or_else(|| platform().memory_limit_bytes()).unwrap_or(u64::MAX);

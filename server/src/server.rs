@@ -585,6 +585,7 @@ async fn start(
     let raft = RaftNode::start(raft, seams, log, engine).await?;
     let limits = Limits {
         request_bytes_max: options.memory.request_bytes,
+        single_request_bytes_max: options.memory.request_max_bytes(),
         response_bytes_max: memory.bytes(Budget::Responses),
         slow_request_threshold: options.slow_request_threshold,
         ..Limits::default()

@@ -309,12 +309,15 @@ impl Drop for DetachedRuntime {
 /// Builds the server runtime, which runs tasks in wake-up order. By default Tokio runs the most recently
 /// woken task first, which takes each request through the whole code path alone. In FIFO order, waiting
 /// requests pass each stage together, using less CPU time. Requires the flag in `.cargo/config.toml`.
-fn server_runtime_builder() -> Builder {
+fn server_runtime_builder(threads: Option<std::num::NonZeroU16>) -> Builder {
     // A thread that blocks hands its tasks to another one, so dozens of threads take turns as workers. While such a
     // thread lives, the allocator keeps a page of 4 MiB for each size of large value that it has allocated.
     const IDLE_THREAD_LIFETIME: std::time::Duration = std::time::Duration::from_millis(10);
     let mut builder = Builder::new_multi_thread();
     builder.thread_keep_alive(IDLE_THREAD_LIFETIME);
+    if let Some(threads) = threads {
+        builder.worker_threads(threads.get().into());
+    }
     #[cfg(tokio_unstable)]
     builder.disable_lifo_slot();
     builder
@@ -323,7 +326,7 @@ fn server_runtime_builder() -> Builder {
 /// Builds the runtime. Commands that send a single request use one thread, which starts faster.
 fn runtime(command: &Command) -> Result<Runtime, CliError> {
     let mut builder = match command {
-        Command::Server(_) => server_runtime_builder(),
+        Command::Server(args) => server_runtime_builder(args.threads()),
         Command::Bench(_)
         | Command::Import(_)
         | Command::Export(_)

@@ -33,6 +33,8 @@ pub struct Limits {
     pub requests_max: usize,
     /// Maximum bytes of keys and values of the requests in flight.
     pub request_bytes_max: usize,
+    /// Maximum bytes of keys and values in one request.
+    pub single_request_bytes_max: usize,
     /// Maximum bytes of large unsent responses and, separately, of responses that are being assembled.
     pub response_bytes_max: usize,
     /// Maximum number of events in one watch message.
@@ -46,6 +48,7 @@ impl Default for Limits {
         Self {
             requests_max: REQUESTS_MAX_DEFAULT,
             request_bytes_max: REQUEST_BYTES_MAX_DEFAULT,
+            single_request_bytes_max: usize::MAX,
             response_bytes_max: RESPONSE_BYTES_MAX_DEFAULT,
             watch_events_max: WATCH_EVENTS_MAX_DEFAULT,
             slow_request_threshold: Duration::ZERO,
@@ -167,13 +170,21 @@ impl Admission {
         &self.gate
     }
 
-    /// Counts a request of `bytes`, without waiting at the gate. The size limit does not apply while no other bytes are in flight, so no
-    /// request is permanently too large.
+    /// Counts a request of `bytes`, without waiting at the gate. The limit on the bytes in flight does not apply to a
+    /// request that is alone.
     ///
     /// # Errors
     ///
-    /// `OVERLOADED`: a limit would be exceeded.
+    /// `OVERLOADED`: a limit would be exceeded. `FIELD_INVALID`: the request is too large for this node's memory.
     pub fn admit(&self, bytes: usize) -> Result<RequestPermit, GatewayError> {
+        let max = self.limits.single_request_bytes_max;
+        if bytes > max {
+            let problem = format!(
+                "has {bytes} bytes of keys and values, but this node has memory for at most {max}; send smaller \
+                 requests, or raise the nodes' --memory-max-bytes"
+            );
+            return Err(GatewayError::field("request", problem));
+        }
         let requests = self.counts.requests.fetch_add(1, Ordering::Relaxed);
         let queued = self.counts.request_bytes.fetch_add(bytes, Ordering::Relaxed);
         // From here on, dropping the guard decrements both counters.
@@ -291,6 +302,14 @@ mod tests {
             response_bytes_max: 100,
             ..Limits::default()
         })
+    }
+
+    #[test]
+    fn a_request_beyond_the_memory_is_refused_even_if_it_is_alone() {
+        let admission = Admission::new(Limits { single_request_bytes_max: 9, ..Limits::default() });
+        assert!(admission.admit(10).unwrap_err().to_string().contains("--memory-max-bytes"));
+        assert_eq!((admission.requests(), admission.request_bytes()), (0, 0));
+        assert!(admission.admit(9).is_ok());
     }
 
     #[test]

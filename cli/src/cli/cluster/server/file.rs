@@ -1,5 +1,6 @@
 //! A node's TOML configuration file.
 
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -52,6 +53,7 @@ pub(super) struct ServerFile {
     pub(super) certs_dir: Option<PathBuf>,
     pub(super) election_ms: Option<u64>,
     pub(super) phi_max: Option<f64>,
+    pub(super) threads: Option<NonZeroU16>,
     pub(super) memory_max_bytes: Option<u64>,
     pub(super) engine_memory_max_bytes: Option<u64>,
     pub(super) disk_reserve: Option<u64>,

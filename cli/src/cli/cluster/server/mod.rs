@@ -7,7 +7,9 @@ mod file;
 mod locality;
 
 use std::io::IsTerminal;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
@@ -157,6 +159,13 @@ pub struct ServerArgs {
     /// container or service]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub memory_max_bytes: Option<u64>,
+    /// The configuration file, once it has been read. It may be a pipe.
+    #[arg(skip)]
+    file: Arc<OnceLock<Result<ServerFile, CliError>>>,
+    /// Threads that serve requests. Fewer take less CPU time under a light load, but lower the peak throughput [default:
+    /// the number of CPUs]
+    #[arg(long, value_name = "N", value_parser = parse_threads)]
+    pub threads: Option<NonZeroU16>,
     /// Memory limit for the storage engine's tables [default: an eighth of the memory, at most 128 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub engine_memory_max_bytes: Option<u64>,
@@ -227,6 +236,7 @@ pub async fn run(args: ServerArgs) -> Result<(), CliError> {
     let options = args.resolve()?;
     reexec_without_huge_pages();
     log_to_stderr(format)?;
+    quorate_timers::align_rounds();
     quorate_server::server::run(options).await?;
     Ok(())
 }
@@ -276,17 +286,28 @@ fn log_to_stderr(format: LogFormat) -> Result<(), CliError> {
     Ok(())
 }
 
+fn parse_threads(text: &str) -> Result<NonZeroU16, &'static str> {
+    text.parse().map_err(|_| "must be a number from 1 to 65535")
+}
+
 impl ServerArgs {
+    /// The number of worker threads, if it is set. [`ServerArgs::resolve`] reports an invalid configuration file.
+    pub(crate) fn threads(&self) -> Option<NonZeroU16> {
+        self.threads.or_else(|| self.file.get_or_init(|| self.read_file()).as_ref().ok()?.threads)
+    }
+
+    fn read_file(&self) -> Result<ServerFile, CliError> {
+        self.config.as_deref().map_or_else(|| Ok(ServerFile::default()), file::read)
+    }
+
     /// Merges the flags with the configuration file and validates the result, before the node opens anything.
     ///
     /// # Errors
     ///
     /// [`CliError`] that names the invalid option and the expected value.
-    pub fn resolve(self) -> Result<ServerOptions, CliError> {
-        let file = match &self.config {
-            Some(path) => file::read(path)?,
-            None => ServerFile::default(),
-        };
+    pub fn resolve(mut self) -> Result<ServerOptions, CliError> {
+        let file = Arc::get_mut(&mut self.file).and_then(OnceLock::take);
+        let file = file.unwrap_or_else(|| self.read_file())?;
         let listen = self
             .listen
             .or(file.listen)
