@@ -183,7 +183,9 @@ fn with_replicas(
     // If replicas disagree about the leader, trust the one with the highest term.
     let term = |report: &&ReplicaReport| report.replica.as_ref().map_or(0, |replica| replica.term);
     let newest = reports.iter().filter(|report| report.leader > 0).max_by_key(term);
-    status.leader = newest.map_or(0, |report| report.leader);
+    // The replicas of an idle range keep naming a leader that has failed, or has lost its majority.
+    let has_majority = 2 * reports.len() > expected.len();
+    status.leader = newest.filter(|_| has_majority).map_or(0, |report| report.leader);
     let is_from_leader = |report: &&ReplicaReport| {
         let replica = report.replica.as_ref();
         replica.is_some_and(|replica| replica.node == status.leader)

@@ -50,7 +50,7 @@ pub(super) async fn abort(request: ConsoleRequest) -> Response {
 }
 
 async fn abort_rollout(request: &ConsoleRequest) -> Result<Value, Status> {
-    let aborted = request.config("prefix")?.abort_rollout_if(request.number("id")?).await;
+    let aborted = request.config_to_change("prefix")?.abort_rollout_if(request.number("id")?).await;
     aborted.map_err(config_error_status)?.ok_or_else(|| conflict_error("The rollout"))?;
     Ok(json!({"done": "Its instances return to the applied version."}))
 }
@@ -193,7 +193,8 @@ async fn plan_rollback(
 
 async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
     // Retention is set by the client that applies steps, so a rollback from the console drops none.
-    let (config, to) = (request.config("prefix")?.keep_history(u64::MAX), request.number("step")?);
+    let (config, to) =
+        (request.config_to_change("prefix")?.keep_history(u64::MAX), request.number("step")?);
     if let Some(rollout) =
         config.rollout().await.map_err(config_error_status)?.filter(Rollout::is_running)
     {

@@ -133,10 +133,14 @@ impl ConsoleRequest {
         Client::in_process(options, Arc::new(services)).map_err(client_error_status)
     }
 
-    /// Returns the configuration under the prefix in the parameter `name`.
+    /// Returns the configuration under the prefix in the parameter `name`, for a page.
     pub(super) fn config(&self, name: &str) -> Result<Config, Status> {
-        let config = self.client()?.config(&self.query.text(name)).map_err(config_error_status)?;
-        Ok(config.at_level(self.config_level()))
+        Ok(self.config_to_change(name)?.at_level(self.config_level()))
+    }
+
+    /// As [`ConsoleRequest::config`], but all its reads are linearizable.
+    pub(super) fn config_to_change(&self, name: &str) -> Result<Config, Status> {
+        self.client()?.config(&self.query.text(name)).map_err(config_error_status)
     }
 
     /// The level of reads of steps: `stale` if this node reaches no majority of some range of the keyspace.

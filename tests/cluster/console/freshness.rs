@@ -82,11 +82,9 @@ async fn losses_and_leaders_are_those_of_the_command_line() {
     browser.wait_for_text("network partition");
     let remedies = browser.texts(".command code");
     browser.go("ranges");
-    // Node 1 remains the leader of an idle range, as in `quorate ranges`.
-    browser.wait_until("ranges without a dead leader", |browser| {
+    browser.wait_until("range without a leader", |browser| {
         let leaders = browser.texts("td .leader");
-        !leaders.is_empty()
-            && leaders.iter().all(|leader| ["none", "Node 1"].contains(&leader.trim()))
+        !leaders.is_empty() && leaders.iter().all(|leader| leader.trim() == "none")
     });
 
     browser.go("flags");
