@@ -25,7 +25,7 @@ pub(super) fn next_batch_keys(keys: usize, size_bytes: usize, elapsed: Duration)
     by_time.min(by_size).clamp(BATCH_INITIAL_KEYS, BATCH_MAX_KEYS)
 }
 
-/// A keyspace of plain values that is written through its log.
+/// A keyspace of plain values.
 pub(super) struct BatchTarget<'a> {
     pub client: &'a Client,
     pub write: &'a WriteOptions,

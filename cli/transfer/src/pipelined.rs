@@ -54,6 +54,7 @@ pub struct PipelinedStore {
     single_value_reason: Option<String>,
     all_expire: bool,
     has_batches: bool,
+    has_log: bool,
     may_have_siblings: bool,
 }
 
@@ -66,16 +67,15 @@ impl PipelinedStore {
             (_, ConflictPolicy::LastWriteWins) => {
                 Some(format!("keyspace {name} has policy last_write_wins"))
             }
-            _ if !levels.keeps_concurrent => Some("--level is not an eventual level".to_owned()),
+            _ if !levels.keeps_concurrent => Some("--level names a level of the log".to_owned()),
             _ => None,
         };
         let is_plain =
             matches!(keyspace.conflict, ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins);
         Self {
             pipeline: client.pipeline(),
-            has_batches: is_plain
-                && keyspace.mode != Mode::Eventual
-                && levels.read.ladder.is_none(),
+            has_batches: is_plain && levels.read.ladder.is_none(),
+            has_log: keyspace.mode != Mode::Eventual,
             may_have_siblings: keyspace.mode != Mode::Strong
                 && keyspace.conflict == ConflictPolicy::Siblings,
             levels,
@@ -163,7 +163,7 @@ impl Store for PipelinedStore {
     }
 
     async fn configurations(&self) -> Vec<ConfigPrefix> {
-        if !self.has_batches {
+        if !self.has_batches || !self.has_log {
             return Vec::new();
         }
         // An import needs no permission on the metadata. Its writes report other errors.
