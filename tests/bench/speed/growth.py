@@ -79,7 +79,8 @@ def key_jobs(cluster: Cluster, mode: str, keys: int) -> Iterator[Job]:
     yield "backup restore", [["backup", "restore", f"{here}/backup", "--keyspace", f"{KEYSPACE}=restored"]]
     yield "keyspace drop", [["keyspace", "drop", "restored", "--yes"]]
     yield "range split", [["range", "split", f"k/{keys // 2:07}"]]
-    yield "range merge", [["range", "merge", f"k/{keys // 2:07}"]]
+    if has_log:
+        yield "range merge", [["range", "merge", f"k/{keys // 2:07}"]]
     yield "delete --prefix", [["delete", "--prefix", "k/"]]
     yield "scan, all deleted", [["scan", "k/"]]
 
