@@ -69,6 +69,17 @@ async fn run_without_a_failover_is_inconclusive() {
 }
 
 #[tokio::test]
+async fn leader_faults_wait_for_each_others_failover() {
+    let faults =
+        "--nemesis=kill-leader,isolate-leader --fault-interval=100ms --failover-timeout=500ms";
+    let results = run(faults, "", 2).await;
+    let faults = results["faults"].as_array().unwrap().iter();
+    let mut starts: Vec<u64> = faults.map(|it| it["begin_ms"].as_u64().unwrap()).collect();
+    starts.sort_unstable();
+    assert!(starts.len() > 1 && starts.is_sorted_by(|a, b| a + 500 <= *b), "{results}");
+}
+
+#[tokio::test]
 async fn partition_without_a_failover_is_inconclusive() {
     let results =
         run("--nemesis=halves --fault-interval=100ms --failover-timeout=500ms", "", 2).await;

@@ -146,6 +146,7 @@ async fn run_load(
         ranges_min: plan.options.ranges,
         may_merge,
         faults: Mutex::default(),
+        failover_turn: Arc::default(),
         plan: plan.clone(),
         schedule: Mutex::default(),
         stopped: stopped.clone(),

@@ -125,6 +125,7 @@ impl NemesisRunner {
             } else if requested.is_none() && may_be_extended {
                 length += plan.declared_failover_time();
             }
+            self.failover_turn = None;
             tokio::time::sleep(length.saturating_sub(begin.elapsed())).await;
             self.extension = length - drawn;
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_workloads::Random;
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::disks::DiskFailure;
 use super::failover::{Failover, Leadership};
@@ -47,6 +47,9 @@ pub(crate) struct NemesisContext {
     /// Whether the keyspace's mode supports merges.
     pub(crate) may_merge: bool,
     pub(crate) faults: Mutex<Vec<Fault>>,
+    /// Held from the choice of a leader until its failover. Two such faults together can leave no majority, and each
+    /// would then be held until the other has ended.
+    pub(crate) failover_turn: Arc<tokio::sync::Mutex<()>>,
     pub(crate) plan: Plan,
     /// The faults started so far.
     pub(crate) schedule: Mutex<Vec<ScheduledFault>>,
@@ -64,6 +67,7 @@ pub(super) struct NemesisRunner {
     /// The leader that the current fault hits, and the resulting failover.
     pub(super) leadership: Option<Leadership>,
     pub(super) failover: Option<Failover>,
+    pub(super) failover_turn: Option<OwnedMutexGuard<()>>,
     /// How much longer than usual the last fault was held. The store gets as much more time to recover.
     pub(super) extension: Duration,
     pub(super) stopped: watch::Receiver<bool>,
@@ -88,6 +92,7 @@ pub(crate) async fn run_nemesis(
         number,
         leadership: None,
         failover: None,
+        failover_turn: None,
         extension: Duration::ZERO,
     };
     if let Some(schedule) = runner.context.plan.options.replay.clone() {
@@ -132,6 +137,16 @@ impl NemesisRunner {
     }
 
     async fn inject_fault(&mut self, isolates_leader: bool) -> Result<(), LabError> {
+        if isolates_leader || self.nemesis.targets_leader() {
+            self.failover_turn = Some(self.context.failover_turn.clone().lock_owned().await);
+        }
+        let is_running = !*self.stopped.borrow();
+        let result = if is_running { self.apply_fault(isolates_leader).await } else { Ok(()) };
+        self.failover_turn = None;
+        result
+    }
+
+    async fn apply_fault(&mut self, isolates_leader: bool) -> Result<(), LabError> {
         let start = ScheduledFault {
             nemesis: self.number,
             at_ms: self.context.recorder.elapsed().as_millis() as u64,
