@@ -154,14 +154,14 @@ fn field_bytes((name, field): &(Bytes, FieldValue)) -> u64 {
     own + field.fields.iter().map(field_bytes).sum::<u64>()
 }
 
-/// Whether a key has the desired values. A single value, as from a file or a scan, implies nothing about
-/// siblings, so those are kept.
+/// Whether a key has the desired values. A single value, as from a file or a scan, is the one that reads
+/// must show. It implies nothing about older siblings, so those are kept.
 fn has_values(present: &[StoredValue], wanted: &[StoredValue], all_expire: bool) -> bool {
     let matches = |one: &StoredValue, other: &StoredValue| {
         one.value == other.value && expiries_match(one.expires_at, other.expires_at, all_expire)
     };
     match wanted {
-        [one] => present.iter().any(|other| matches(one, other)),
+        [one] => present.first().is_some_and(|shown| matches(one, shown)),
         _ => same_elements(wanted, present, matches),
     }
 }
@@ -332,6 +332,8 @@ mod tests {
         let existing = Content::Values(vec![one.clone()]);
         assert_eq!(wanted.writes_from(Some(&existing), false), writes);
         assert_eq!(existing.writes_from(Some(&wanted), false), [], "no sibling is lost");
+        let hidden = Content::Values(vec![two, one.clone()]);
+        assert_eq!(existing.writes_from(Some(&hidden), false), [put(one.clone(), false)]);
         let twice = Content::Values(vec![one.clone(), one]);
         assert_eq!(twice.writes_from(Some(&wanted), false).len(), 2);
     }

@@ -67,7 +67,9 @@ impl PipelinedStore {
             (_, ConflictPolicy::LastWriteWins) => {
                 Some(format!("keyspace {name} has policy last_write_wins"))
             }
-            _ if !levels.keeps_concurrent => Some("--level names a level of the log".to_owned()),
+            _ if !levels.keeps_concurrent => {
+                Some("--level is not `eventual:quorum` or another eventual level".to_owned())
+            }
             _ => None,
         };
         let is_plain =
