@@ -9,8 +9,9 @@ use tracing_mutex::parkinglot::Mutex;
 /// A write waits for this multiple of the last latency.
 const LATENCY_FACTOR: u32 = 4;
 
-/// A log counts as alive for this long after a sign of life. It outlasts an election on an overloaded cluster.
-const ALIVE_FOR: Duration = Duration::from_secs(2);
+/// A log counts as alive for at most this long after a sign of life. It outlasts an election on an overloaded cluster.
+const ALIVE_FOR_MAX: Duration = Duration::from_secs(2);
+const ALIVE_FOR_MIN: Duration = Duration::from_millis(250);
 
 /// How a range's log has responded to this node's writes.
 #[derive(Debug, Default)]
@@ -45,8 +46,11 @@ impl LogLatency {
         usual.max(self.0.lock().latency * LATENCY_FACTOR)
     }
 
-    /// Whether the log has recently shown a sign of life. A step that has timed out then had too little time.
-    pub(crate) fn is_alive(&self) -> bool {
-        self.0.lock().alive_at.is_some_and(|at| at.elapsed() < ALIVE_FOR)
+    /// Whether the log has recently shown a sign of life. A step that has timed out then had too little time. The
+    /// nearer a write's `deadline` is, the shorter a silence it accepts, so that it has time to fall back.
+    pub(crate) fn is_alive(&self, deadline: Instant) -> bool {
+        let now = Instant::now();
+        let silence_max = ((deadline - now) / 2).clamp(ALIVE_FOR_MIN, ALIVE_FOR_MAX);
+        self.0.lock().alive_at.is_some_and(|at| now - at < silence_max)
     }
 }

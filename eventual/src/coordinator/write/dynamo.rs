@@ -92,7 +92,8 @@ impl LocalWriter<'_> {
     ) -> Result<(MetRung, Acks), EventualError> {
         let distances = targets.primaries.iter().map(|node| self.writer.host.peers.distance(*node));
         let farthest = distances.max().unwrap_or_default();
-        let has_failed = collected.is_behind_log && !self.replica.log_latency.is_alive();
+        let has_failed = collected.is_behind_log
+            && !self.replica.log_latency.is_alive(self.request.first_deadline());
         if copy.log == LogResult::Unknown && !has_failed && self.prefers_log(rungs) {
             copy.log = Box::pin(self.commit_first(&copy.applied, rungs)).await?;
         }
@@ -119,11 +120,8 @@ impl LocalWriter<'_> {
         let LocalWriter { writer, request, placement, .. } = *self;
         matches!(rungs, [only] if !only.memory && placement.is_log_majority(only.copies))
             && request.strong.is_empty()
-            && matches!(request.update, Update::Put(_) | Update::Delete)
             && self.is_primary
-            && placement.is_log_first()
-            && writer.host.options.log_first
-            && writer.logs.is_reachable(request.range, placement)
+            && writer.may_use_log_first(request, placement)
     }
 
     /// Commits a write before it is replicated, so that it leaves the overlay marks alone. It is a retry whose earlier

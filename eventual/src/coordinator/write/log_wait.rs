@@ -68,7 +68,7 @@ impl<'a> LogWait<'a> {
             && self.rungs.len() == 1
             && now >= self.until
             && is_reachable()
-            && (now >= deadline || replica.log_latency.is_alive())
+            && (now >= deadline || replica.log_latency.is_alive(deadline))
             && !writer.host.committed_state.is_reserved(range, &request.key);
         if !is_slow {
             // A pause of this process is no latency of the log.
@@ -76,7 +76,7 @@ impl<'a> LogWait<'a> {
             return Ok(ControlFlow::Break(result));
         }
         if now >= deadline {
-            let reason = "it is too slow".to_owned();
+            let reason = "it is overloaded; lower the load, or raise the timeout".to_owned();
             return Err(EventualError::NotCommitted { range, reason });
         }
         probe!("route: write waited for a slow log");

@@ -6,6 +6,7 @@ use quorate_types::planted::{Bug, is_planted};
 
 use crate::coordinator::write::rungs::FeasibleRung;
 use crate::coordinator::write::{PlacedWrite, Writer};
+use crate::dependencies::RangePlacement;
 use crate::request::WriteRequest;
 use crate::retries::SearchResult;
 
@@ -82,14 +83,23 @@ impl Writer {
         }
         let is_first = matches!(search, SearchResult::First);
         let is_repeated = |(id, _)| self.retries.has_coordinated(request.range, placement, id);
-        let is_healthy = placement.is_log_first()
-            && self.host.options.log_first
-            && matches!(request.update, Update::Put(_) | Update::Delete)
+        let is_healthy = self.may_use_log_first(request, placement)
             && !matches!(search, SearchResult::Found(_))
             && (is_first || !request.request_id.is_some_and(is_repeated))
-            && self.logs.is_reachable(request.range, placement)
             && replica.permits(placement).serves;
         choose(self.level(request, placed, is_first), is_healthy, earliest)
+    }
+
+    /// Whether it is a put or delete of a range whose log is reachable, and takes such writes before the overlays do.
+    pub(super) fn may_use_log_first(
+        &self,
+        request: &WriteRequest,
+        placement: &RangePlacement,
+    ) -> bool {
+        placement.is_log_first()
+            && self.host.options.log_first
+            && matches!(request.update, Update::Put(_) | Update::Delete)
+            && self.logs.is_reachable(request.range, placement)
     }
 
     fn level(&self, request: &WriteRequest, placed: &PlacedWrite, is_first: bool) -> Level {

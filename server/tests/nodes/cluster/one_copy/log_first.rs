@@ -155,6 +155,22 @@ fn a_quorum_put_waits_for_a_log_that_commits_other_writes() {
 }
 
 #[test]
+fn a_quorum_put_with_a_short_timeout_falls_back_from_a_silent_leader() {
+    for timeout in [600, 1_000, 1_200].map(Duration::from_millis) {
+        with_cluster(57, async |world| {
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            let node = keyspace.followers[0];
+            keyspace.write(node, "k", put("old"), QUORUM).await;
+            // Its heartbeats continue, so it counts as reachable.
+            world.network.lose_matching(node_id(keyspace.leader), is_eventual, SETTLE);
+            let put = requests::put(&keyspace.name, "k", "new").at(QUORUM);
+            let written = world.request_with_timeout(node, timeout, put).await;
+            assert_eq!(written.unwrap().receipt.unwrap().fallback, "leader", "{timeout:?}");
+        });
+    }
+}
+
+#[test]
 fn a_quorum_put_falls_back_only_once_its_proposal_has_expired() {
     check(Bug::AttemptAfterFallback, &["later"], async |keyspace| {
         let node = keyspace.followers[0];
