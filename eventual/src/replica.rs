@@ -39,6 +39,7 @@ mod drain;
 mod duplicates;
 mod fold_floors;
 pub mod hints;
+mod idle;
 mod in_transit;
 mod inheritance;
 mod local_write;
@@ -53,7 +54,6 @@ mod pages;
 mod phase;
 mod planted_bugs;
 mod queries;
-mod rest;
 pub(crate) mod rows;
 mod salvage;
 mod stall;
@@ -163,8 +163,8 @@ pub(crate) struct Replica {
     has_inherited: AtomicBool,
     attempts: Arc<Attempts>,
     signals: Arc<Signals>,
-    /// See [`Replica::is_at_rest`]. Changed only under the lock.
-    is_at_rest: AtomicBool,
+    /// See [`Replica::is_idle`]. Changed only under the lock.
+    is_idle: AtomicBool,
     /// See [`Replica::mark`]. Changed only under the lock.
     mark: AtomicU64,
     /// Whether the last read that waited for the log did so in vain. The next one then asks for log tails at once.
@@ -693,7 +693,7 @@ impl Replica {
             entries.last().is_some_and(|entry| entry.index == index),
             "record and clock change atomically: rows are applied at their step's last WAL entry"
         );
-        self.end_rest();
+        self.mark_busy();
         self.mirror(state, &changes);
         self.table.apply(Position { term, index }, changes);
         if self.has_log() {

@@ -44,6 +44,12 @@ pub fn stride(ranges: usize) -> u32 {
     u32::try_from(stride.max(1 + ranges / IDLE_RANGES_PER_ROUND_MAX)).unwrap_or(u32::MAX)
 }
 
+/// Tells by its ID whether a loop visits an idle range in `round`, if there are this many ranges.
+pub fn turns(ranges: usize, round: u64) -> impl Fn(u64) -> bool {
+    let stride = stride(ranges).into();
+    move |range| range.wrapping_add(round).is_multiple_of(stride)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

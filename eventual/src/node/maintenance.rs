@@ -1,6 +1,10 @@
 //! The background task that flushes a node's replicas, builds their Merkle trees and removes expired data.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use quorate_types::Task;
+use quorate_types::causal::{ExpiryRule, KeyState};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
@@ -11,10 +15,6 @@ use crate::host::Host;
 use crate::node::{Components, EventualNode};
 use crate::replica::{Phase, Replica};
 use crate::timing::ROUND_INTERVAL;
-use std::sync::Arc;
-
-use bytes::Bytes;
-use quorate_types::causal::{ExpiryRule, KeyState};
 
 /// Most expiry batches per replica in one round. Later rounds remove the rest.
 const EXPIRE_STEPS_MAX: usize = 16;
@@ -32,7 +32,7 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
             let Some(node) = weak.upgrade() else { return };
             let Components { host, replicas, .. } = &*node.parts;
             replicas.complete_inheritances();
-            // A new catalog can end the rest of any replica.
+            // A new catalog can give work to any idle replica.
             let current = host.placements.epoch();
             let is_new = std::mem::replace(&mut epoch, current) != current;
             let due = if is_new { replicas.including_ended() } else { replicas.due(round) };
@@ -55,7 +55,7 @@ impl EventualNode {
             let placement = host.placements.place(replica.range);
             let phase = replica.record_phase(placement.as_deref());
             needs_succession |= phase != Phase::Serving;
-            replica.update_rest(phase);
+            replica.update_idle(phase);
             // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
             replica.flush_if_due();
             if host.has_ended(replica.range) {

@@ -66,7 +66,7 @@ impl Replicas {
     /// Adds up a measure of the hints of all replicas. Copies for a split do not count twice.
     pub(crate) fn sum_hints(&self, measure: Measure) -> u64 {
         let replicas = self.open.read();
-        let originals = replicas.values().filter(|it| !it.is_at_rest() && !it.is_copy());
+        let originals = replicas.values().filter(|it| !it.is_idle() && !it.is_copy());
         originals.map(|it| it.with_hints(measure) as u64).sum()
     }
 }

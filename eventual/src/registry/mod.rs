@@ -46,6 +46,10 @@ pub(crate) struct Replicas {
     were_hints_full: AtomicBool,
 }
 
+fn is_active(replica: &Arc<Replica>) -> bool {
+    replica.has_inherited() && !replica.has_ended()
+}
+
 impl Replicas {
     pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>) -> Replicas {
         Replicas {
@@ -203,25 +207,21 @@ impl Replicas {
         self.open.read().values().cloned().collect()
     }
 
-    /// The replicas that are not at rest.
+    /// The replicas that are not idle.
     pub(crate) fn busy(&self) -> Vec<Arc<Replica>> {
-        self.open.read().values().filter(|it| !it.is_at_rest()).cloned().collect()
+        self.open.read().values().filter(|it| !it.is_idle()).cloned().collect()
     }
 
-    /// The replicas that a periodic task visits in this round: those that are not at rest, and some of the others.
+    /// The replicas that a periodic task visits in this round: those that are not idle, and some of the others.
     pub(crate) fn due(&self, round: u64) -> Vec<Arc<Replica>> {
         let open = self.open.read();
-        let stride = quorate_timers::stride(open.len()).into();
-        let is_due =
-            |it: &&Arc<Replica>| !it.is_at_rest() || (it.range.0 + round).is_multiple_of(stride);
-        open.values().filter(is_due).cloned().collect()
+        let has_turn = quorate_timers::turns(open.len(), round);
+        open.values().filter(|it| !it.is_idle() || has_turn(it.range.0)).cloned().collect()
     }
 
     /// The replicas that have inherited their ancestors' state and have not ended on this node.
     pub(crate) fn active(&self) -> Vec<Arc<Replica>> {
-        let mut replicas = self.including_ended();
-        replicas.retain(|replica| replica.has_inherited() && !replica.has_ended());
-        replicas
+        self.including_ended().into_iter().filter(is_active).collect()
     }
 
     /// The active replicas with their placements. Each is read when the iteration reaches it.
@@ -232,12 +232,10 @@ impl Replicas {
     /// As [`Replicas::placed`], for some of the replicas.
     pub(crate) fn place(
         &self,
-        mut replicas: Vec<Arc<Replica>>,
+        replicas: Vec<Arc<Replica>>,
     ) -> impl Iterator<Item = (Arc<Replica>, Arc<RangePlacement>)> {
-        replicas.retain(|replica| replica.has_inherited() && !replica.has_ended());
-        replicas
-            .into_iter()
-            .filter_map(|it| self.host.placements.place(it.range).map(|placed| (it, placed)))
+        let active = replicas.into_iter().filter(is_active);
+        active.filter_map(|it| self.host.placements.place(it.range).map(|placed| (it, placed)))
     }
 
     /// Whether this node still has a replica of any range that has ended.

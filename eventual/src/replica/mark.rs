@@ -57,7 +57,7 @@ impl Replica {
     }
 
     pub(super) fn raise_mark_locked(&self, state: &mut State) {
-        self.end_rest();
+        self.mark_busy();
         (state.mark.is_raised, state.mark.is_busy) = (true, true);
         self.mark.store(MARK_UNABSORBED, Ordering::SeqCst);
     }

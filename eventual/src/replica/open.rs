@@ -76,7 +76,7 @@ impl Replica {
             is_log_slow: false.into(),
             log_latency: Default::default(),
             has_inherited: AtomicBool::new(false),
-            is_at_rest: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
             attempts: params.attempts,
             signals: params.signals,
             mark: MARK_UNABSORBED.into(),

@@ -126,7 +126,8 @@ impl Inner {
         for round in 0_u64.. {
             quorate_timers::next_round(MAINTENANCE_INTERVAL).await;
             let stride = u64::from(self.stride());
-            let mut due = self.groups.matching(|it, _| (it.0 + round).is_multiple_of(stride));
+            let has_turn = quorate_timers::turns(self.groups.count(), round);
+            let mut due = self.groups.matching(|range, _| has_turn(range.0));
             due.extend(self.groups.active());
             due.sort_by_key(|group| group.range);
             due.dedup_by_key(|group| group.range);

@@ -18,7 +18,7 @@ use self::discovery::{Discovery, StagedPrefix};
 use self::host::Host;
 
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
-const TICK_INTERVAL: Duration = Duration::from_millis(200);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of rollouts that a node drives at a time. Others wait.
 const DRIVERS_MAX: usize = 256;
@@ -86,7 +86,7 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) -> Option<StagedPrefix> {
             Ok(DriverState::Busy) | Err(_) => {}
         }
         was_failing = result.is_err();
-        quorate_timers::next_round(if was_failing { RETRY_DELAY } else { TICK_INTERVAL }).await;
+        tokio::time::sleep(if was_failing { RETRY_DELAY } else { TICK_INTERVAL }).await;
     }
     None
 }
