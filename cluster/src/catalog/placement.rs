@@ -23,7 +23,8 @@ const SMALL_REPLICA_BYTES: u64 = 1 << 20;
 /// Rebalancing moves replicas to a node only if it is at least this many average ranges below its
 /// share. A few ranges never divide evenly, and each move costs a copy.
 pub const DEFICIT_MIN: f64 = 2.5;
-/// A node gives up replicas once its load reaches this multiple of its share.
+/// A replica moves if its node has this multiple of its share, or if the target lacks as much. The second case fills a new
+/// node, whose share leaves each of many others only slightly overloaded.
 const OVERLOAD_FACTOR: f64 = 1.05;
 /// A range moves only if the two nodes' excess loads differ by at least this multiple of its cost.
 const GAP_MIN: f64 = 1.5;
@@ -342,18 +343,21 @@ fn moves_for_balance(
         let overload = |node: NodeId| {
             let known = present.iter().find(|it| it.id == node)?;
             let load_factor = loads.load(node) / share(known).max(1e-9);
-            (load_factor >= OVERLOAD_FACTOR && is_alive(node) && loads.can_start_move(node))
+            (load_factor > 1.0 && is_alive(node) && loads.can_start_move(node))
                 .then_some((node, load_factor))
         };
         let sources = holders.iter().filter_map(|node| overload(*node));
-        let Some((from, _)) = sources.max_by(|one, other| one.1.total_cmp(&other.1)) else {
+        let Some((from, load_factor)) = sources.max_by(|one, other| one.1.total_cmp(&other.1))
+        else {
             continue;
         };
         // The move must narrow the gap substantially, or a heavy range would move back and forth.
         let excess = |node| view.node(node).map_or(0.0, |known| loads.load(node) - share(known));
         let helps = |to| excess(from) - excess(to) >= GAP_MIN * costs.get(range);
+        let is_starved = |it: &NodeView| loads.load(it.id) * OVERLOAD_FACTOR <= share(it);
+        let is_due = |target: &NodeView| load_factor >= OVERLOAD_FACTOR || is_starved(target);
         let is_eligible = |node: NodeId| {
-            targets.iter().any(|target| target.id == node)
+            targets.iter().any(|target| target.id == node && is_due(target))
                 && loads.can_start_move(node)
                 && helps(node)
         };
@@ -513,6 +517,21 @@ mod tests {
         let possible = share.min(view.wire().ranges.len());
         assert!(load(4) + 3 > possible && load(4) <= possible, "{}", load(4));
         assert_eq!(moves, load(4), "no range moves twice");
+    }
+
+    #[test]
+    fn a_new_node_of_a_large_cluster_gets_its_share() {
+        let mut all = nodes(25);
+        all.iter_mut().for_each(|node| node.zone.clear());
+        let new = all.pop().unwrap();
+        let base = first_catalog("c", all, &[1, 2, 3].map(NodeId)).unwrap();
+        let options =
+            KeyspaceOptions { partitioning: Partitioning::Hash(255), ..KeyspaceOptions::default() };
+        let mut base = with_keyspace(&base, "h", &options).unwrap();
+        base.nodes.push(new);
+        let view = CatalogView::new(run_to_completion(base, &EQUAL_COSTS).0).unwrap();
+        let count = ranges_on_node(&view, NodeId(25)).len();
+        assert!((28..=31).contains(&count), "{count} of 768 replicas");
     }
 
     #[test]
