@@ -355,6 +355,11 @@ impl Inner {
             self.send_heartbeat(from);
             self.wake_for_candidate(&group, from);
         }
+        if matches!(&body, Body::Vote(request) if request.pre_vote)
+            && group.leader().is_some_and(|it| it != from && self.peers.excuses_leader(it))
+        {
+            return self.refuse(from, range, id, "this node was paused, and waits for the leader");
+        }
         if let Some(response) = try_serve(&group, &body) {
             return self.calls.respond(from, class, range.0, id, response);
         }

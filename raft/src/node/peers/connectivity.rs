@@ -107,12 +107,20 @@ impl Peers {
     pub(super) fn record_report(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
         let (now, held) = (self.detector_time(), Duration::from_micros(heartbeat.held));
         let sent_at = self.echoed_uptime(heartbeat).map_or(now, |it| now.min(it + held));
-        let time = self.scaled_timeout(RESUME_HEARTBEATS * HEARTBEAT_INTERVAL);
-        let has_resumed = self.detector.lock().has_resumed_within(time, sent_at);
-        let is_excused = has_resumed
+        let is_excused = self.has_just_resumed(sent_at)
             && self.reports.hears(from, self.node) == Some(true)
             && !is_planted(Bug::PauseAsPartition);
         self.reports.record(from, heartbeat, is_excused.then_some(self.node));
+    }
+
+    fn has_just_resumed(&self, at: Duration) -> bool {
+        let time = self.scaled_timeout(RESUME_HEARTBEATS * HEARTBEAT_INTERVAL);
+        self.detector.lock().has_resumed_within(time, at)
+    }
+
+    /// Whether this node's own pause explains why it has not heard from a leader, or has not led itself.
+    pub(crate) fn excuses_leader(&self, leader: NodeId) -> bool {
+        self.has_just_resumed(self.detector_time()) && self.is_connected_to(leader)
     }
 
     /// Whether `node` is this node or is connected to it.

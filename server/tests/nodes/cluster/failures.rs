@@ -39,6 +39,21 @@ fn writes_continue_when_the_leader_is_isolated() {
     });
 }
 
+#[test]
+fn a_pause_of_all_nodes_causes_no_election() {
+    with_cluster(37, |world| async move {
+        for _ in 0..10 {
+            world.put(0, "default", "k", "v").await;
+            let leader = world.leader("default", "k").await;
+            let group = world.nodes[leader].group(world.range_of("default", "k")).unwrap();
+            let term = group.applied().term;
+            tokio::time::advance(Duration::from_secs(3)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert_eq!(group.applied().term, term);
+        }
+    });
+}
+
 /// The partition is too short for the failure detector to notice.
 #[test]
 fn a_write_with_a_lost_response_is_retried_promptly() {
