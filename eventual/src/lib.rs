@@ -65,4 +65,5 @@ pub use request::{
     WriteResult, WriteRung,
 };
 #[doc(hidden)]
+pub use signals::Saturation;
 pub use write_observer::WriteObserver;

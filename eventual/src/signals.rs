@@ -2,6 +2,7 @@
 //! deliver the same writes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -14,6 +15,25 @@ use crate::timing::SILENCE_TIMEOUT;
 
 /// Repair resumes after this long even if a peer's hints keep arriving.
 const HINTS_PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// A node counts as saturated for this long afterwards, because the backlog of its clients arrives in waves.
+const SATURATED_FOR: Duration = Duration::from_secs(5);
+
+/// When requests have last saturated a node's CPU. Work that they do not wait for then yields to them.
+#[derive(Debug, Default)]
+pub struct Saturation(Mutex<Option<Instant>>);
+
+impl Saturation {
+    /// Records that the CPU is saturated now.
+    pub fn record(&self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+
+    /// Whether the CPU has been saturated within the last five seconds.
+    pub fn is_recent(&self) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < SATURATED_FOR)
+    }
+}
 
 /// Each task sleeps on the `Notify` of its name.
 #[derive(Default)]
@@ -35,6 +55,7 @@ pub(crate) struct Signals {
     /// When the first and the latest batch of each peer's backlog of hints arrived.
     hint_backlogs: Mutex<BTreeMap<NodeId, (Instant, Instant)>>,
     has_absorption_backlog: AtomicBool,
+    pub(crate) saturation: Arc<Saturation>,
 }
 
 impl Signals {

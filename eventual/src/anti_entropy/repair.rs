@@ -135,6 +135,8 @@ impl Repairer {
             Some(Some(Stall::Overdue)) => {
                 self.host.signals.awaits_hints(|it| self.host.can_reach(it))
             }
+            // Absorption is then only slow. A repair would queue its rows again, and keep the CPU saturated.
+            Some(Some(Stall::Stopped)) if self.host.signals.saturation.is_recent() => return,
             Some(Some(Stall::Stopped)) | None => true,
         };
         for node in self.other_primaries(replica.range, placement) {

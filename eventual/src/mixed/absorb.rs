@@ -38,7 +38,7 @@ const ENTRIES_PER_ROUND: usize = 64;
 const CONCURRENT_RANGES_MAX: usize = 16;
 
 /// Trimming needs a flush, which costs the same for one range as for many. So all ranges trim together, after
-/// a pause of this length per range that has rows.
+/// a pause of this length per range that has rows, or after the longest one while the CPU is saturated.
 const TRIM_PAUSE_PER_RANGE: Duration = Duration::from_millis(50);
 const TRIM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -56,6 +56,7 @@ pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
             replicas.retain(|replica| replica.has_log());
             update_gauges(&replicas, &mut reported);
             let with_rows = u32::try_from(reported.len()).unwrap_or(u32::MAX);
+            let with_rows = if signals.saturation.is_recent() { u32::MAX } else { with_rows };
             let may_start_pass =
                 trimmed.elapsed() >= (TRIM_PAUSE_PER_RANGE * with_rows).min(TRIM_PAUSE_MAX);
             if may_start_pass {

@@ -14,6 +14,7 @@ use crate::error::EventualError;
 use crate::host::Host;
 use crate::node::{Components, EventualNode};
 use crate::replica::{Phase, Replica};
+use crate::signals::Saturation;
 use crate::timing::ROUND_INTERVAL;
 
 /// Most expiry batches per replica in one round. Later rounds remove the rest.
@@ -43,6 +44,11 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
 }
 
 impl EventualNode {
+    /// Tells this node's repair and trimming of `mixed` ranges when to yield to requests.
+    pub fn saturation(&self) -> Arc<Saturation> {
+        self.parts.host.signals.saturation.clone()
+    }
+
     /// Runs one round of periodic maintenance.
     async fn run_maintenance(&self, due: Vec<Arc<Replica>>, next_suspect: &mut Bytes) {
         let Components { host, transport, replicas, writer, handoff, repairer, closer, .. } =

@@ -54,6 +54,7 @@ impl Gateway {
         let cluster = ClusterTag::from_id(node.cluster().as_bytes());
         let request_ids = RequestIds::new(options.client);
         let admission = Admission::new(options.limits);
+        admission.gate().report_to(eventual_store.saturation());
         let meters = Meters::new();
         let attempts = Arc::new(CoordinatedAttempts::default());
         let latencies = RecentLatencies::default();

@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metrics::{Counter, counter, histogram};
+use quorate_eventual::Saturation;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::probe;
 use tokio::sync::oneshot;
@@ -58,6 +59,7 @@ pub trait SimulatedCpu: Debug + Send + Sync {
 pub struct Gate {
     state: Mutex<State>,
     cpu: OnceLock<Arc<dyn SimulatedCpu>>,
+    saturation: OnceLock<Arc<Saturation>>,
     refused: OnceLock<Counter>,
     client_tasks: ClientTasks,
 }
@@ -293,6 +295,11 @@ impl Gate {
         let _ = self.cpu.set(cpu);
     }
 
+    /// Records in `saturation` whenever the CPU is saturated. Only the first call has an effect.
+    pub(crate) fn report_to(&self, saturation: Arc<Saturation>) {
+        let _ = self.saturation.set(saturation);
+    }
+
     async fn tick_while_busy(self: Arc<Self>) {
         let started = Instant::now();
         let (mut busy_at, mut swept_at) = (started, started);
@@ -320,6 +327,9 @@ impl Gate {
             let sample = Sample { at: now, completed: state.completed, busy };
             state.limit.adjust(sample, now - due, has_waiters);
             self.client_tasks.set_limited(state.limit.is_saturated(now));
+            if let Some(it) = self.saturation.get().filter(|_| self.client_tasks.is_limited()) {
+                it.record();
+            }
             if tick.is_multiple_of(GENERATION_TICKS) {
                 (state.executing, state.generation) =
                     ([0, state.executing[0]], state.generation + 1);

@@ -73,6 +73,23 @@ pub(super) async fn write_around_the_leader(keyspace: &Keyspace<'_>) {
 }
 
 #[test]
+fn a_saturated_node_does_not_repair_an_overlay_that_is_only_late() {
+    for is_saturated in [true, false] {
+        with_cluster(58, async |world| {
+            write_around_the_leader(&Keyspace::create(&world, "mixed", "siblings").await).await;
+            let stores = &world.eventual_stores;
+            let repaired = || stores.iter().map(|it| it.background_work().repair_bytes).sum();
+            let before: u64 = repaired();
+            for _ in 0..5 {
+                stores.iter().filter(|_| is_saturated).for_each(|it| it.saturation().record());
+                sleep(Duration::from_secs(1)).await;
+            }
+            assert_eq!(repaired() == before, is_saturated);
+        });
+    }
+}
+
+#[test]
 fn a_quorum_read_at_the_leader_finds_a_write_that_only_the_followers_have() {
     check(Bug::OverlayMarksIgnored, &["fallback"], async |keyspace| {
         write_around_the_leader(keyspace).await;
