@@ -523,7 +523,7 @@ impl Admin {
     }
 
     /// Starts moving all replicas off a node, or stops that with `cancel`, and reports what the
-    /// node still holds. Draining continues in the background; call again to check its progress.
+    /// node still holds. Draining continues in the background: see [`Self::drain_progress`].
     ///
     /// # Errors
     ///
@@ -533,7 +533,22 @@ impl Admin {
         node: u64,
         cancel: bool,
     ) -> Result<v1::DrainNodeResponse, ClientError> {
-        let request = v1::DrainNodeRequest { node, cancel };
+        self.drain(v1::DrainNodeRequest { node, cancel, progress_only: false }).await
+    }
+
+    /// Reports what a node still holds, and whether it is being drained. Changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; `FIELD_INVALID` if the node is not a member.
+    pub async fn drain_progress(&self, node: u64) -> Result<v1::DrainNodeResponse, ClientError> {
+        self.drain(v1::DrainNodeRequest { node, cancel: false, progress_only: true }).await
+    }
+
+    async fn drain(
+        &self,
+        request: v1::DrainNodeRequest,
+    ) -> Result<v1::DrainNodeResponse, ClientError> {
         self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
             admin.drain_node(request).await
         })

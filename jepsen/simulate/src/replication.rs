@@ -166,7 +166,8 @@ impl World {
             .iter()
             .filter(|it| it.draining && !it.removed && node_index(it.id) != lost)
         {
-            let request = v1::DrainNodeRequest { node: node.id.0, cancel: true };
+            let request =
+                v1::DrainNodeRequest { node: node.id.0, cancel: true, progress_only: false };
             self.administer(&process, |deadline| gateway.drain_node(&request, deadline)).await?;
         }
         let remaining = catalog.nodes().len() as u32 - 1;

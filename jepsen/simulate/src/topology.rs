@@ -148,7 +148,8 @@ impl World {
         let Some(process) = self.any_process().filter(|_| !self.exempt_corrupt_node()) else {
             return;
         };
-        let request = v1::DrainNodeRequest { node: node_id(at).0, cancel: !begin };
+        let request =
+            v1::DrainNodeRequest { node: node_id(at).0, cancel: !begin, progress_only: false };
         let send = |deadline| process.gateway.admin().boxed().drain_node(&request, deadline);
         // The request is rejected if no other node can take over.
         let _ = self.administer(&process, send).await;

@@ -184,7 +184,8 @@ impl Admin<'_> {
         let node = NodeId(request.node);
         let mut view = self.freshest_catalog(deadline).await;
         let is_draining = |view: &CatalogView| view.node(node).is_some_and(|one| one.draining);
-        if is_draining(&view) == request.cancel || view.node(node).is_none_or(|one| one.removed) {
+        let is_change = is_draining(&view) == request.cancel && !request.progress_only;
+        if is_change || view.node(node).is_none_or(|one| one.removed) {
             let change = |base: &wire::Catalog| {
                 if request.cancel {
                     return self.with_drain_cancelled(base, node);

@@ -156,7 +156,11 @@ async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
         let done = u64::from(first.ranges_left).saturating_sub(left);
         progress.report(&output, done, &drain_step(&status, done, started.elapsed()));
         tokio::time::sleep(POLL_INTERVAL).await;
-        status = client.admin().drain_node(id, false).await?;
+        status = client.admin().drain_progress(id).await?;
+        if !status.draining {
+            let problem = format!("the drain of node {id} was cancelled");
+            return Err(CliError::refused(Exit::Condition, problem, ""));
+        }
     }
     progress.finish();
     if output.is_json() {

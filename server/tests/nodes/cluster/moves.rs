@@ -121,7 +121,7 @@ fn a_node_is_drained_and_removed() {
         let removal = v1::RemoveNodeRequest { node: drained.0, force: false };
         let early = world.gateways[1].admin().remove_node(&removal, until).await;
         assert!(early.unwrap_err().to_string().contains("node drain 1"));
-        let request = v1::DrainNodeRequest { node: drained.0, cancel: false };
+        let request = v1::DrainNodeRequest { node: drained.0, cancel: false, progress_only: false };
         loop {
             let response = world.gateways[1].admin().drain_node(&request, until).await.unwrap();
             assert!(response.draining);
@@ -134,7 +134,7 @@ fn a_node_is_drained_and_removed() {
         assert_eq!(world.nodes[0].groups().len(), 0);
         check(&world, "many", "linearizable").await;
         // Only three nodes remain for three replicas, so no other can be drained.
-        let next = v1::DrainNodeRequest { node: 2, cancel: false };
+        let next = v1::DrainNodeRequest { node: 2, cancel: false, progress_only: false };
         let refused = world.gateways[1].admin().drain_node(&next, until).await;
         assert!(refused.unwrap_err().to_string().contains("add a node"));
         let removed = world.gateways[1].admin().remove_node(&removal, until).await;

@@ -25,7 +25,7 @@ async fn request_drain(
     node: u64,
     cancel: bool,
 ) -> Result<v1::DrainNodeResponse, GatewayError> {
-    let request = v1::DrainNodeRequest { node, cancel };
+    let request = v1::DrainNodeRequest { node, cancel, progress_only: false };
     let deadline = Instant::now() + TIMEOUT;
     world.gateways[0].admin().drain_node(&request, deadline).await
 }
@@ -58,6 +58,17 @@ async fn add_setting(world: &TestCluster, name: &str) {
         Ok(next)
     });
     updated.await.unwrap();
+}
+
+#[test]
+fn polling_does_not_restart_a_cancelled_drain() {
+    run_simulated(async {
+        let world = start(420, 4).await;
+        assert!(request_drain(&world, 4, false).await.unwrap().draining);
+        request_drain(&world, 4, true).await.unwrap();
+        let poll = v1::DrainNodeRequest { node: 4, cancel: false, progress_only: true };
+        assert!(!world.gateways[0].admin().drain_node(&poll, deadline()).await.unwrap().draining);
+    });
 }
 
 #[test]
