@@ -147,11 +147,16 @@ impl<'a> Placement<'a> {
         (self.load(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
     }
 
-    /// The nodes that could take a range's replica that leaves `from`.
+    /// The nodes that could take a range's replica that leaves `from`. One that is replacing another of its holders must
+    /// stay free for that replica.
     fn candidates(&self, range: RangeId, from: NodeId) -> impl Iterator<Item = &NodeView> {
+        let staying = self.view.replicas(range).iter().filter(|it| **it != from);
+        let replaced = staying.filter(|it| !self.view.is_dead(**it));
+        let reserved = Vec::from_iter(replaced.filter_map(|it| self.view.replacement_of(*it)));
         self.view.available_nodes().filter(move |node| {
             self.fits(range, node.id)
                 && !self.view.has_data_on(range, node.id)
+                && !reserved.contains(&node.id)
                 && self.view.keeps_survival_goal(range, from, node.id)
         })
     }
@@ -685,6 +690,16 @@ mod tests {
             let drained = with_draining(&base, NodeId(2), true).unwrap();
             assert!(check_drainable(&drained, NodeId(1)).is_err());
         }
+    }
+
+    #[test]
+    fn a_drain_leaves_the_ranges_of_a_lost_node_to_its_replacement() {
+        let mut base = after_join();
+        base.nodes.push(nodes(5).remove(4));
+        let base = crate::replacement::with_replacement(&base, NodeId(3), NodeId(4)).unwrap();
+        let view = CatalogView::new(with_draining(&base, NodeId(2), true).unwrap()).unwrap();
+        let planned = plan_moves(&view, &EQUAL_COSTS, |node| node != NodeId(3));
+        assert!(!planned.is_empty() && planned.iter().all(|it| it.to == NodeId(5)), "{planned:?}");
     }
 
     #[test]

@@ -49,6 +49,9 @@ pub enum ReplaceError {
     /// The node is not in the catalog.
     #[error("node {0} is not in the catalog")]
     Unknown(NodeId),
+    /// The node is no longer a member.
+    #[error("node {0} has already been replaced or removed")]
+    Removed(NodeId),
     /// No replacement node is available.
     #[error(
         "no spare node without ranges is registered; start one with a new --id and --join, then retry, or \
@@ -108,7 +111,9 @@ impl RaftNode {
         progress: mpsc::Sender<ReplaceStep>,
     ) -> Result<NodeId, ReplaceError> {
         let view = self.catalog();
-        view.node(old).ok_or(ReplaceError::Unknown(old))?;
+        if view.node(old).ok_or(ReplaceError::Unknown(old))?.removed {
+            return Err(ReplaceError::Removed(old));
+        }
         if self.inner.is_valid_member(old) && self.inner.is_running(old).await {
             return Err(ReplaceError::Alive(old));
         }

@@ -10,7 +10,7 @@ use quorate_gateway::request::fields::default_keyspace;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server;
 use quorate_raft::{ReplaceError, ReplaceStep, UpdateError};
-use quorate_types::{Effect, NodeId};
+use quorate_types::NodeId;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -411,14 +411,14 @@ fn progress(step: ReplaceStep) -> v1::ReplaceNodeProgress {
 
 fn convert_replace_error(error: ReplaceError) -> GatewayError {
     match &error {
-        ReplaceError::Unknown(_) | ReplaceError::Alive(_) => {
+        ReplaceError::Unknown(_) | ReplaceError::Removed(_) | ReplaceError::Alive(_) => {
             GatewayError::field("node", error.to_string())
         }
         ReplaceError::NoSpare | ReplaceError::Unsuitable(_) => {
             GatewayError::field("with", error.to_string())
         }
         ReplaceError::Catalog(UpdateError::Refused(_)) => {
-            GatewayError::Internal { what: error.to_string(), effect: Effect::Unknown }
+            GatewayError::Interrupted { what: error.to_string() }
         }
         ReplaceError::Catalog(UpdateError::TimedOut) | ReplaceError::Range { .. } => {
             let message = format!("{error}; run it again to resume");

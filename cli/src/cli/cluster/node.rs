@@ -219,7 +219,7 @@ async fn replace(args: ReplaceArgs, session: Session) -> Result<(), CliError> {
         })
         .await;
     progress.finish();
-    let last = last?.unwrap_or_default();
+    let last = last.map_err(map_rejection)?.unwrap_or_default();
     if output.is_json() {
         output.json(&json!({
             "node": args.id,
