@@ -3,8 +3,12 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use futures::future::{BoxFuture, Either, FutureExt};
+use futures::future::{BoxFuture, Either, FutureExt, TryFutureExt};
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::AUTHORIZATION;
@@ -30,6 +34,31 @@ pub trait InProcess: std::fmt::Debug + Send + Sync {
 pub(crate) enum Transport {
     Network(Channel),
     Process(Arc<dyn InProcess>),
+}
+
+/// As an extension of a request, it records when a part of the response has last arrived from the network.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Arrivals(Arc<Mutex<Option<Instant>>>);
+
+impl Arrivals {
+    /// Forgets the arrivals so far.
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Whether data has arrived within `time`.
+    pub(crate) fn is_within(&self, time: Duration) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < time)
+    }
+
+    fn observe(self, response: Response<Body>) -> Response<Body> {
+        response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                *self.0.lock() = frame.is_data().then(Instant::now);
+                frame
+            }))
+        })
+    }
 }
 
 /// One connection and the token to send on it.
@@ -68,7 +97,10 @@ impl Service<Request<Body>> for AuthChannel {
             call.headers_mut().insert(AUTHORIZATION, bearer.header());
         }
         match &mut self.channel {
-            Transport::Network(channel) => Either::Left(channel.call(call)),
+            Transport::Network(channel) => match call.extensions_mut().remove::<Arrivals>() {
+                None => Either::Left(channel.call(call)),
+                Some(it) => Either::Right(channel.call(call).map_ok(|got| it.observe(got)).boxed()),
+            },
             Transport::Process(services) => Either::Right(services.call(call).map(Ok).boxed()),
         }
     }

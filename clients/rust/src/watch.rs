@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
-use crate::auth_channel::AuthChannel;
+use crate::auth_channel::{Arrivals, AuthChannel};
 use crate::client::Client;
 use crate::connections::Generation;
 use crate::endpoints::Visited;
@@ -185,8 +185,10 @@ pub struct Watch {
     channel: Option<AuthChannel>,
     /// Completes when that node is silent. It is kept here because callers cancel their waits.
     silence: Option<Shared<BoxFuture<'static, ()>>>,
-    /// Each stream that falls silent doubles the timeouts, and each later message halves them again. A large
-    /// message on a slow link looks like silence, and must arrive eventually.
+    /// The parts of the next message. On a slow link, a health check waits behind a large one.
+    arrivals: Arrivals,
+    /// Each stream that falls silent doubles the timeouts, and each later message halves them again. The link may
+    /// be so slow, or so busy with other calls, that not even a part arrives in time.
     stalls: u32,
     buffered: VecDeque<WatchEvent>,
     complete: Revision,
@@ -284,6 +286,7 @@ impl Client {
             generation: Generation::default(),
             channel: None,
             silence: None,
+            arrivals: Arrivals::default(),
             stalls: 0,
             buffered: VecDeque::new(),
             complete: Revision::ZERO,
@@ -377,6 +380,11 @@ impl Watch {
                 self.interruption = Some(ClientError::Server(error.clone()));
             }
             if !is_first && matches!(failure, Failure::Lost { timed_out: true, .. }) {
+                if self.arrivals.is_within(STREAM_PROBE_DELAY * (2_u32 << self.stalls)) {
+                    self.arrivals.clear();
+                    (self.silence, self.reconnect.since) = (None, Instant::now());
+                    continue;
+                }
                 self.stalls = (self.stalls + 1).min(STALLS_MAX);
             }
             (self.stream, self.channel, self.silence) = (None, None, None);
@@ -448,6 +456,7 @@ impl Watch {
                 None => {
                     let mut request = tonic::Request::new(self.request());
                     *request.metadata_mut() = self.metadata.clone();
+                    request.extensions_mut().insert(self.arrivals.clone());
                     let endpoint = self.client.shared.endpoints.get(self.index);
                     let opened = endpoint.watch().watch(request).await;
                     let opened = opened.map_err(|status| Failure::from_status(&status))?;
@@ -496,6 +505,7 @@ impl Watch {
 
     fn on_message(&mut self, message: v1::WatchResponse, is_first: bool) -> WatchBatch {
         self.client.shared.endpoints.mark_healthy(self.index);
+        self.arrivals.clear();
         if !is_first && self.stalls > 0 {
             (self.stalls, self.silence) = (self.stalls - 1, None);
         }

@@ -13,6 +13,8 @@ use quorate_client::{Client, ClientOptions, Code, WatchKind, WatchOptions};
 use quorate_proto::v1;
 use quorate_proto::v1::watch_server::{Watch, WatchServer};
 use quorate_types::{Reason, Revision};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
@@ -21,6 +23,8 @@ use crate::balancer::Balancer;
 use crate::frozen::Relay;
 
 const RANGE: u64 = 7;
+/// The revision of the only event with a large value.
+const LARGE: u64 = 1_001;
 const PROGRESS: Duration = Duration::from_millis(100);
 /// Maximum time that a test waits.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -82,6 +86,7 @@ fn event(revision: u64) -> v1::WatchEvent {
         state: v1::watch_event::State::Committed.into(),
         entry: Some(v1::KeyValue {
             key: Bytes::from_static(b"k"),
+            value: vec![0; if revision == LARGE { 400_000 } else { 0 }].into(),
             revision,
             ..v1::KeyValue::default()
         }),
@@ -147,7 +152,7 @@ async fn start(last: u64, ends: &[StreamEnd]) -> (Client, Arc<Mutex<Script>>) {
     let mut endpoints = Vec::new();
     for _ in 0..3 {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        let listener = tokio::net::TcpListener::bind(any).await.unwrap();
+        let listener = TcpListener::bind(any).await.unwrap();
         endpoints.push(listener.local_addr().unwrap().to_string());
         let script = Arc::clone(&script);
         let server = tonic::transport::Server::builder()
@@ -227,6 +232,30 @@ async fn an_open_watch_leaves_a_frozen_endpoint_although_its_reader_waits_only_b
     let read = async { while tokio::time::timeout(PROGRESS, watch.next()).await.is_err() {} };
     tokio::time::timeout(TIMEOUT, read).await.unwrap();
     assert_eq!(watch.positions()[0].revision, Revision(1));
+}
+
+#[tokio::test]
+async fn a_watch_keeps_its_stream_while_a_large_event_arrives() {
+    let (client, script) = start(LARGE, &[]).await;
+    let mut endpoints = client.endpoints();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let server = std::mem::replace(&mut endpoints[0], listener.local_addr().unwrap().to_string());
+    // Relays the responses at 80 KB a second.
+    tokio::spawn(async move {
+        let (mut requests, mut to_client) = listener.accept().await.unwrap().0.into_split();
+        let (mut responses, mut to_server) = TcpStream::connect(server).await.unwrap().into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut requests, &mut to_server).await });
+        let mut buffer = [0; 8_000];
+        while let Ok(count @ 1..) = responses.read(&mut buffer).await
+            && to_client.write_all(&buffer[..count]).await.is_ok()
+        {
+            tokio::time::sleep(Duration::from_millis(100) * count as u32 / 8_000).await;
+        }
+    });
+    let client = Client::connect(ClientOptions { endpoints, ..ClientOptions::default() });
+    let mut watch = client.unwrap().watch(options().from(Revision(LARGE))).await.unwrap();
+    assert_eq!(watch.next().await.unwrap().entry.value.len(), 400_000);
+    assert_eq!(script.lock().requests.len(), 1);
 }
 
 #[tokio::test]
