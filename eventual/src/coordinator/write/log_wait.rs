@@ -15,6 +15,14 @@ use crate::coordinator::write::rungs::FeasibleRung;
 use crate::error::EventualError;
 use crate::timing::RECHECK_INTERVAL;
 
+impl LocalWriter<'_> {
+    /// Whether a step that has timed out has had too little time. A saturated node cannot tell, and must not add load.
+    pub(super) fn is_log_alive(&self, deadline: Instant) -> bool {
+        self.replica.log_latency.is_alive(deadline)
+            || self.writer.host.signals.saturation.is_recent()
+    }
+}
+
 /// The attempts of one write to use the log.
 pub(super) struct LogWait<'a> {
     local: &'a LocalWriter<'a>,
@@ -68,7 +76,7 @@ impl<'a> LogWait<'a> {
             && self.rungs.len() == 1
             && now >= self.until
             && is_reachable()
-            && (now >= deadline || replica.log_latency.is_alive(deadline))
+            && (now >= deadline || self.local.is_log_alive(deadline))
             && !writer.host.committed_state.is_reserved(range, &request.key);
         if !is_slow {
             // A pause of this process is no latency of the log.
