@@ -232,7 +232,7 @@ fn client_hint(error: &ClientError) -> Option<String> {
         }
         return Some(
             "check that a majority of the nodes is running at these addresses; `quorate status` shows which \
-             respond (`--endpoints HOST:PORT,…`; `quorate dev` starts a local cluster)"
+             respond (`--endpoints HOST:PORT,…`; `quorate dev` starts a local cluster); a slow link needs a longer --timeout"
                 .to_owned(),
         );
     }

@@ -84,7 +84,8 @@ impl TransferError {
             }
             Self::Stopped { source, .. } if is_final(source) => return None,
             Self::Stopped { .. } | Self::Interrupted => {
-                "run the same command again; keys that are already stored are skipped"
+                "run the same command again, with a longer --timeout on a slow link; an import skips the keys that are \
+                 already stored"
             }
             Self::File { .. } | Self::InvalidRecords { .. } | Self::Incomplete { .. } => {
                 return None;

@@ -75,6 +75,6 @@ pub(in crate::cli) async fn run(args: RepairArgs, session: Session) -> Result<()
     Err(CliError::refused(
         Exit::Unavailable,
         problems.join("; "),
-        "`quorate status` shows which nodes are reachable; retry once all are",
+        "`quorate status` shows which nodes are reachable; retry once all are, and no replica is moving",
     ))
 }
