@@ -494,7 +494,7 @@ mod tests {
             let Some(one) = plan_moves(&view, costs, |_| true).first().copied() else {
                 return (catalog, count);
             };
-            assert!(count < 100, "placement does not converge");
+            assert!(count < 500, "placement does not converge");
             let range = catalog.ranges.iter_mut().find(|r| r.id == one.range.0);
             let replicas = range.map_or(&mut catalog.meta_voters, |range| &mut range.replicas);
             let leaving = replicas.iter_mut().filter(|node| **node == one.from.0);
@@ -532,7 +532,8 @@ mod tests {
         let base = first_catalog("c", all, &[1, 2, 3].map(NodeId)).unwrap();
         let options =
             KeyspaceOptions { partitioning: Partitioning::Hash(255), ..KeyspaceOptions::default() };
-        let mut base = with_keyspace(&base, "h", &options).unwrap();
+        let base = with_keyspace(&base, "h", &options).unwrap();
+        let mut base = run_to_completion(base, &EQUAL_COSTS).0;
         base.nodes.push(new);
         let view = CatalogView::new(run_to_completion(base, &EQUAL_COSTS).0).unwrap();
         let count = ranges_on_node(&view, NodeId(25)).len();

@@ -63,6 +63,11 @@ fn is_fetch(body: &quorate_proto::internal::envelope::Body) -> bool {
     matches!(body, Body::Eventual(it) if matches!(it.request, Some(Request::Fetch(_) | Request::Fetches(_))))
 }
 
+fn is_store_or_hint(body: &quorate_proto::internal::envelope::Body) -> bool {
+    use quorate_proto::internal::{envelope::Body, eventual_request::Request};
+    matches!(body, Body::Eventual(it) if matches!(it.request, Some(Request::Stores(_) | Request::HandOver(_))))
+}
+
 /// Stores "fallback" on the two followers only. The leader keeps its majority, and learns nothing from them.
 pub(super) async fn write_around_the_leader(keyspace: &Keyspace<'_>) {
     keyspace.write(keyspace.leader, "k", put("first"), QUORUM).await;
@@ -76,15 +81,16 @@ pub(super) async fn write_around_the_leader(keyspace: &Keyspace<'_>) {
 fn a_saturated_node_does_not_repair_an_overlay_that_is_only_late() {
     for is_saturated in [true, false] {
         with_cluster(58, async |world| {
-            write_around_the_leader(&Keyspace::create(&world, "mixed", "siblings").await).await;
-            let stores = &world.eventual_stores;
-            let repaired = || stores.iter().map(|it| it.background_work().repair_bytes).sum();
-            let before: u64 = repaired();
-            for _ in 0..5 {
-                stores.iter().filter(|_| is_saturated).for_each(|it| it.saturation().record());
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            write_around_the_leader(&keyspace).await;
+            world.network.lose_matching(node_id(keyspace.leader), is_store_or_hint, 4 * SETTLE);
+            for _ in 0..20 {
+                let saturated = world.eventual_stores.iter().filter(|_| is_saturated);
+                saturated.for_each(|it| it.saturation().record());
                 sleep(Duration::from_secs(1)).await;
             }
-            assert_eq!(repaired() == before, is_saturated);
+            let committed = keyspace.read(keyspace.leader, "k", LINEARIZABLE).await;
+            assert_eq!(committed, [if is_saturated { "first" } else { "fallback" }]);
         });
     }
 }
