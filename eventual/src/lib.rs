@@ -64,6 +64,6 @@ pub use request::{
     AttemptKind, Fallback, Removal, RetryTimes, SessionDots, SessionRequirement, WriteRequest,
     WriteResult, WriteRung,
 };
-#[doc(hidden)]
 pub use signals::Saturation;
+#[doc(hidden)]
 pub use write_observer::WriteObserver;

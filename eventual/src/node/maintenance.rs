@@ -44,7 +44,7 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
 }
 
 impl EventualNode {
-    /// Tells this node's repair and trimming of `mixed` ranges when to yield to requests.
+    /// Where the gateway records that requests saturate this node's CPU.
     pub fn saturation(&self) -> Arc<Saturation> {
         self.parts.host.signals.saturation.clone()
     }
