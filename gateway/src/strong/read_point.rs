@@ -243,7 +243,7 @@ impl ReadPoints {
         // Advance to half of the allowed age, so that the following reads need not ask again.
         let target = Revision(now.saturating_sub(allowed / 2).0);
         let limit = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
-        let closed = if self.is_region_isolated(group) {
+        let closed = if self.is_region_isolated(group) || self.is_deposed(group) {
             Err(ReadError::NoMajority)
         } else {
             self.close_across_election(group, target, limit).await
@@ -284,7 +284,8 @@ impl ReadPoints {
             let closed = group.close_at(target, limit).await;
             let is_electing = matches!(closed, Err(ReadError::NotLeader { hint: None }))
                 && group.leader().is_none()
-                && self.reaches_majority(group);
+                && self.reaches_majority(group)
+                && !self.has_relayed_replica(group);
             if !is_electing || !backoff.wait(Some(group), limit).await {
                 return closed;
             }
@@ -301,6 +302,20 @@ impl ReadPoints {
         let catalog = self.node.catalog();
         let replicas = catalog.replicas(group.range_id());
         replicas.iter().filter(|node| self.node.is_routable(**node)).count() * 2 > replicas.len()
+    }
+
+    /// Whether a replica still leads, but reaches a majority only through relays, which carry no log entries.
+    fn is_deposed(&self, group: &Group) -> bool {
+        let catalog = self.node.catalog();
+        let range = catalog.range(group.range_id()).filter(|_| group.is_leader());
+        range.is_some_and(|(_, it)| !has_majority(it, &self.router.unreachable_replicas(it)))
+            && self.reaches_majority(group)
+    }
+
+    /// Whether only relays reach some replica. It may be the leader already, of which this one would never hear.
+    fn has_relayed_replica(&self, group: &Group) -> bool {
+        let is_relayed = |node| self.node.is_routable(node) && !self.node.peer_reachable(node);
+        self.node.catalog().replicas(group.range_id()).iter().copied().any(is_relayed)
     }
 
     /// Whether this node's region is partitioned from a range's majority, so that waiting is pointless.

@@ -162,6 +162,22 @@ fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
 }
 
 #[test]
+fn a_bounded_read_does_not_wait_for_a_leader_that_only_a_relay_reaches() {
+    run_simulated(async {
+        // The leader is at one end of the chain, so it loses its majority.
+        let (world, chain) = start_five(11, false).await;
+        for place in 0..3 {
+            world.partition(&[chain[place]], &chain[place + 2..]);
+        }
+        for node in chain {
+            sleep(3 * RECOVERY).await;
+            let read = get("five", KEY).at("bounded:5000");
+            world.request_with_timeout(node, Duration::from_millis(400), read).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_near_replica_that_refuses_does_not_overtake_a_distant_quorum() {
     run_simulated(async {
         let world = start(11, 5).await;
