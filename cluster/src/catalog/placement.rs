@@ -494,7 +494,7 @@ mod tests {
             let Some(one) = plan_moves(&view, costs, |_| true).first().copied() else {
                 return (catalog, count);
             };
-            assert!(count < 500, "placement does not converge");
+            assert!(count < 200, "placement does not converge");
             let range = catalog.ranges.iter_mut().find(|r| r.id == one.range.0);
             let replicas = range.map_or(&mut catalog.meta_voters, |range| &mut range.replicas);
             let leaving = replicas.iter_mut().filter(|node| **node == one.from.0);
@@ -529,7 +529,7 @@ mod tests {
         let mut all = nodes(25);
         all.iter_mut().for_each(|node| node.zone.clear());
         let new = all.pop().unwrap();
-        let base = first_catalog("c", all, &[1, 2, 3].map(NodeId)).unwrap();
+        let base = first_catalog("c", all, &[1, 2, 3, 4, 5].map(NodeId)).unwrap();
         let options =
             KeyspaceOptions { partitioning: Partitioning::Hash(255), ..KeyspaceOptions::default() };
         let base = with_keyspace(&base, "h", &options).unwrap();
