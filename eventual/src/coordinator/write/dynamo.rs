@@ -92,8 +92,8 @@ impl LocalWriter<'_> {
     ) -> Result<(MetRung, Acks), EventualError> {
         let distances = targets.primaries.iter().map(|node| self.writer.host.peers.distance(*node));
         let farthest = distances.max().unwrap_or_default();
-        let has_failed =
-            collected.is_behind_log && !self.is_log_alive(self.request.first_deadline());
+        let has_failed = collected.is_behind_log
+            && !self.replica.log_latency.is_alive(self.request.first_deadline());
         if copy.log == LogResult::Unknown && !has_failed && self.prefers_log(rungs) {
             copy.log = Box::pin(self.commit_first(&copy.applied, rungs)).await?;
         }

@@ -15,14 +15,6 @@ use crate::coordinator::write::rungs::FeasibleRung;
 use crate::error::EventualError;
 use crate::timing::RECHECK_INTERVAL;
 
-impl LocalWriter<'_> {
-    /// Whether a step that has timed out has had too little time. A saturated node cannot tell, and must not add load.
-    pub(super) fn is_log_alive(&self, deadline: Instant) -> bool {
-        self.replica.log_latency.is_alive(deadline)
-            || self.writer.host.signals.saturation.is_recent()
-    }
-}
-
 /// The attempts of one write to use the log.
 pub(super) struct LogWait<'a> {
     local: &'a LocalWriter<'a>,
@@ -76,7 +68,7 @@ impl<'a> LogWait<'a> {
             && self.rungs.len() == 1
             && now >= self.until
             && is_reachable()
-            && (now >= deadline || self.local.is_log_alive(deadline))
+            && (now >= deadline || replica.log_latency.is_alive(deadline))
             && !writer.host.committed_state.is_reserved(range, &request.key);
         if !is_slow {
             // A pause of this process is no latency of the log.
@@ -89,7 +81,9 @@ impl<'a> LogWait<'a> {
         }
         probe!("route: write waited for a slow log");
         let step = writer.host.step_timeout_max(self.local.placement);
-        self.until = deadline.min(now + replica.log_latency.timeout(step));
+        // Until one succeeds, the log's latency is unknown, and may exceed a step.
+        let doubled = (2 * (now - started)).min((deadline - now) / 2);
+        self.until = deadline.min(now + replica.log_latency.timeout(step).max(doubled));
         Ok(ControlFlow::Continue(()))
     }
 }
