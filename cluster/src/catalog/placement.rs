@@ -494,7 +494,7 @@ mod tests {
             let Some(one) = plan_moves(&view, costs, |_| true).first().copied() else {
                 return (catalog, count);
             };
-            assert!(count < 200, "placement does not converge");
+            assert!(count < 100, "placement does not converge");
             let range = catalog.ranges.iter_mut().find(|r| r.id == one.range.0);
             let replicas = range.map_or(&mut catalog.meta_voters, |range| &mut range.replicas);
             let leaving = replicas.iter_mut().filter(|node| **node == one.from.0);
